@@ -131,10 +131,9 @@ TEXTS: dict[str, dict[str, str]] = {
         "advertise": "host:port that others connect to. By default, derived from the route to the MDS",
         "server": "Name of the machine. The default is the host name",
         "zone": "Failure zone; the replicas of a chunk are in different zones",
-        "physical_pool": "The group of chunkservers on which pools are placed",
-        "poolset": "Set of pools, chosen when a volume is created",
+        "pool": "The pool to which the chunkserver belongs. It cannot change after the first start",
         "disk_type": "Free text, shown to the MDS",
-        "pool": "Pre-allocated chunk files",
+        "chunk_files": "Pre-allocated chunk files",
         "log": "Write-ahead log that all copysets of the disk share",
         "log.segment_size": "Size of one log file, `8320Ki` to `4Gi`: half of it has to hold the longest write",
         "log.max_size": "Size of all log files together. Writes wait when it is used up; a chunkserver that was away "
@@ -156,8 +155,7 @@ TEXTS["metaserver"] = {
     key: text for key, text in TEXTS["chunkserver"].items() if key.partition(".")[0] in MetaServerConfig.model_fields
 } | {
     "data": "Directory for the metaserver's data",
-    "physical_pool": "The group of metaservers on which pools are placed",
-    "poolset": "Set of pools, chosen when a file system is created",
+    "pool": "The pool to which the metaserver belongs. It cannot change after the first start",
     "log.max_size": "Size of all log files together",
     "max_connections": "Maximum connections. Each mount opens one to every metaserver that it uses",
 }

@@ -94,20 +94,15 @@ def track_peak_memory(cluster: BenchmarkCluster, into: Footprint, every: float =
         thread.join()
 
 
-def add_copysets(cluster: BenchmarkCluster, wanted: int, report: LogFunction) -> int:
-    """Add a pool to reach `wanted` copysets, wait until all are healthy, and return their number."""
+def recreate_pool(cluster: BenchmarkCluster, wanted: int, report: LogFunction) -> int:
+    """Recreate the empty pool with `wanted` copysets, wait until all are healthy, and return their number."""
 
     async def work() -> int:
         layout = cluster.playground.layout()
         client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=60.0)
         try:
-            pools = (await client.topology.ListPools(mds_pb2.Empty(), timeout=30)).pools
-            present = sum(pool.copysets for pool in pools)
-            if present < wanted:
-                request = mds_pb2.CreatePoolRequest(
-                    name="more", physical_pool="default", replicas=3, zones=3, copysets=wanted - present
-                )
-                await client.topology.CreatePool(request, timeout=SETTLE)
+            await client.topology.DeletePool(mds_pb2.DeletePoolRequest(name=POOL), timeout=SETTLE)
+            await client.topology.CreatePool(mds_pb2.CreatePoolRequest(name=POOL, copysets=wanted), timeout=SETTLE)
             deadline = time.monotonic() + SETTLE
             while True:
                 pools = (await client.topology.ListPools(mds_pb2.Empty(), timeout=30)).pools
@@ -160,7 +155,7 @@ def cpu(cluster: BenchmarkCluster, seconds: float) -> dict[str, float]:
 def memory(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
     need = options.size // GiB + 2
     with benchmark_cluster(directory, report, pool_size=2 * need * GiB) as cluster:
-        found.copysets_memory = add_copysets(cluster, options.memory_copysets, report)
+        found.copysets_memory = recreate_pool(cluster, options.memory_copysets, report)
         wait_until_idle(cluster, report)
         found.idle = chunkserver_memory(cluster)
         place = cluster.attach("nbd", need)
@@ -176,7 +171,7 @@ def memory(options: argparse.Namespace, directory: Path, found: Footprint, repor
 
 def idle_cpu(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
     with benchmark_cluster(directory, report, pool_size=2 * GiB, volumehost=False) as cluster:
-        found.copysets_cpu = add_copysets(cluster, options.cpu_copysets, report)
+        found.copysets_cpu = recreate_pool(cluster, options.cpu_copysets, report)
         wait_until_idle(cluster, report)
         report(f"watching for {options.watch:g} s")
         found.cpu = cpu(cluster, options.watch)

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
@@ -111,7 +111,7 @@ class _Member:
     def __init__(self, number: int, root: Path, load: Load, group: _Group) -> None:
         self.number = number
         files = load.chunks + _SPARE
-        pool = PoolConfig(size=files * (FILE_SIZE + MiB), first_batch=files, ready=2, reserve=0)
+        pool = ChunkFilesConfig(size=files * (FILE_SIZE + MiB), first_batch=files, ready=2, reserve=0)
         (root / "trash").mkdir()
         self.pool = ChunkPool(root / "pool", pool, _failed)
         self.pool.scan(0)

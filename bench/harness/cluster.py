@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,6 +23,7 @@ from curve_operator.pki import authority
 from curve_storage.config import TlsFiles
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 from curve_storage.wire.tls import SERVER_NAME
@@ -162,6 +163,19 @@ class BenchmarkCluster:
         return {known: noted.get(known, "volume") for known in self.playground.processes()}
 
 
+class _PlaygroundOfAnyCommit(Playground):
+    """A playground that can also run the daemons of commits in which `chunk_files` was still called `pool`."""
+
+    def start_missing(self, layout: PlaygroundLayout, leave: Collection[str] = ()) -> list[str]:
+        search_path = {**os.environ, **self.environment}.get("PYTHONPATH", "").split(os.pathsep)
+        models = (Path(each, "curve_storage/block/chunkserver/config.py") for each in search_path)
+        model = next(filter(Path.exists, models), None)
+        if model is not None and "chunk_files" not in model.read_text():
+            for config in self.directory.glob("config/chunkserver*.yaml"):
+                config.write_text(config.read_text().replace("chunk_files:", "pool:"))
+        return super().start_missing(layout, leave)
+
+
 @contextmanager
 def benchmark_cluster(
     directory: Path,
@@ -183,7 +197,7 @@ def benchmark_cluster(
     Like a cluster on Kubernetes, it uses tokens and, by default, mutual TLS. `environment` has additional variables
     for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
     """
-    playground = Playground(directory / f"playground{suffix}", report, environment)
+    playground = _PlaygroundOfAnyCommit(directory / f"playground{suffix}", report, environment)
     options = PlaygroundOptions(
         pool_size=pool_size,
         log_size=log_size,

@@ -22,7 +22,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import TiB
 
 REPLICAS = 3
-POOLS = 10
+POOL = 1
 CAPACITY = 16 * TiB
 
 
@@ -126,25 +126,22 @@ class BigCluster:
                 ChunkServerRecord(
                     id=number + 1, uuid=f"00000000-0000-0000-0000-{number:012d}", secret=f"{number:032x}",
                     address=self.address(number + 1), server=f"server-{number}", zone=f"zone-{zone}",
-                    physical_pool="default", poolset="default", capacity=CAPACITY, version="1.2.3", confirmed=True,
+                    pool="default", capacity=CAPACITY, version="1.2.3", confirmed=True,
                 )
             )  # fmt: skip
-        for pool in range(1, POOLS + 1):
-            count = self.size.copysets // POOLS
-            tables.put(
-                PoolRecord(
-                    id=pool, name=f"pool{pool}", physical_pool="default", poolset="default", replicas=REPLICAS,
-                    copysets=count, scatter_width=0, zones=REPLICAS, complete=True,
-                )
-            )  # fmt: skip
-        for number, members in enumerate(self._places()):
-            key = (number % POOLS + 1, number // POOLS + 1)
-            tables.put(CopysetRecord(pool=key[0], id=key[1], members=members, established=True))
+        tables.put(
+            PoolRecord(
+                id=POOL, name="default", replicas=REPLICAS, copysets=self.size.copysets, scatter_width=0,
+                zones=REPLICAS, complete=True,
+            )
+        )  # fmt: skip
+        for number, members in enumerate(self._places(), start=1):
+            tables.put(CopysetRecord(pool=POOL, id=number, members=members, established=True))
 
     def _places(self) -> Iterator[tuple[int, ...]]:
         """Yield the members of each copyset, from three different zones, with replicas and leaders spread evenly."""
         zones = list(range(self.size.zones))
-        leads = [[0] * (self.size.chunkservers + 1) for _ in range(POOLS)]
+        led = [0] * (self.size.chunkservers + 1)
         order = [list(range(self.size.per_zone)) for _ in zones]
         made = 0
         for turn in range(self.size.per_zone * self.size.replicas):
@@ -157,10 +154,9 @@ class BigCluster:
                 members = sorted(
                     order[zone][place] * self.size.zones + zone + 1 for zone in zones[start : start + REPLICAS]
                 )
-                led = leads[made % POOLS]
                 leader = min(members, key=lambda member: led[member])
                 led[leader] += 1
-                self.leader[made % POOLS + 1, made // POOLS + 1] = leader
+                self.leader[POOL, made + 1] = leader
                 made += 1
                 yield tuple(members)
 

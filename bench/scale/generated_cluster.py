@@ -72,11 +72,11 @@ class GeneratedCluster:
         for disk in self.disks:
             yield records.ChunkServerRecord(
                 id=disk, uuid=f"disk-{disk}", secret=secret_of(disk), address=self.addresses[disk],
-                server=f"server-{disk}", zone=f"zone-{(disk - 1) // self.per_zone}", physical_pool="default",
-                poolset="default", capacity=DISK_BYTES, version="1", level=LEVEL, confirmed=True,
+                server=f"server-{disk}", zone=f"zone-{(disk - 1) // self.per_zone}", pool="default",
+                capacity=DISK_BYTES, version="1", level=LEVEL, confirmed=True,
             )  # fmt: skip
         yield records.PoolRecord(
-            id=POOL, name="default", physical_pool="default", poolset="default", replicas=ZONES,
+            id=POOL, name="default", replicas=ZONES,
             copysets=len(self.copysets), scatter_width=0, zones=ZONES, complete=True,
         )  # fmt: skip
         for copyset in self.copysets:
@@ -86,7 +86,7 @@ class GeneratedCluster:
         for volume, numbers in self.segments.items():
             yield records.EntryRecord(
                 id=volume, parent=records.ROOT_ID, name=f"pvc-{volume:036}", size=len(numbers) * SEGMENT_SIZE,
-                poolset="default", generation=1, attached_node=f"node-{volume % 500}" * (volume in self.attached),
+                pool="default", generation=1, attached_node=f"node-{volume % 500}" * (volume in self.attached),
                 labels={"namespace": "production", "claim": f"data-{volume}"},
             )  # fmt: skip
             if volume in self.attached:

@@ -62,7 +62,7 @@ async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
     schedule(cluster, show)
     show(("status: health and counts", timed(lambda: (health.evaluate(core), health.count_copysets(core)))[0], "s CPU"))
     show(("status: pools", timed(lambda: convert.pools(core))[0], "s CPU"))
-    seconds, _ = timed(lambda: cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", poolset="default")))
+    seconds, _ = timed(lambda: cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", pool="default")))
     show(("places of a new segment", seconds * 1000, "ms CPU"))
     await lose_one(cluster, show)
     show(("memory: all", resident() / MiB, "MiB"))

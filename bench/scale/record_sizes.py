@@ -41,7 +41,7 @@ def record_bytes() -> dict[str, int]:
     copysets = [rng.randrange(1, COPYSETS) for _ in range(CHUNKS_PER_SEGMENT)]
     volume = EntryRecord(
         id=number, parent=40_000, name=f"pvc-{uuid.UUID(int=rng.getrandbits(128))}", owner="csi", size=100 * GiB,
-        created_ms=1_800_000_000_000, poolset="default", epoch=3, fenced_epoch=3, generation=2,
+        created_ms=1_800_000_000_000, pool="default", epoch=3, fenced_epoch=3, generation=2,
         attached_node="worker-0123", labels={"namespace": "production", "claim": "data-postgres-0"},
     )  # fmt: skip
     session = SessionRecord(
@@ -54,11 +54,11 @@ def record_bytes() -> dict[str, int]:
     copyset = CopysetRecord(pool=3, id=99_999, members=(9_001, 9_500, 10_000), epoch=12, established=True)
     chunkserver = ChunkServerRecord(
         id=10_000, uuid=str(uuid.UUID(int=rng.getrandbits(128))), secret=f"{rng.getrandbits(128):032x}",
-        address="10.20.30.40:8200", server="worker-0123", zone="rack-17", physical_pool="default", poolset="default",
+        address="10.20.30.40:8200", server="worker-0123", zone="rack-17", pool="default",
         disk_type="ssd", disk_path="/dev/disk/by-id/nvme-data", capacity=16 * TiB, version="1.2.3", confirmed=True,
     )  # fmt: skip
     pool = PoolRecord(
-        id=3, name="pool-3", physical_pool="default", poolset="default", replicas=3, copysets=COPYSETS,
+        id=3, name="pool-3", replicas=3, copysets=COPYSETS,
         scatter_width=200, zones=3, complete=True,
     )  # fmt: skip
     return {

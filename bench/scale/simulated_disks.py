@@ -36,7 +36,7 @@ FILL_ROUNDS = 100
 """The number of rounds in which clients write as much as the pool's capacity."""
 _QUIET_ROUNDS = 8
 _MAX_ROUNDS = 3000
-_VOLUME = EntryRecord(id=99, parent=1, name="volume", poolset="default")
+_VOLUME = EntryRecord(id=99, parent=1, name="volume", pool="default")
 
 
 def nodes(first: int, sizes: Iterable[int]) -> Layout:

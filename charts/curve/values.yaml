@@ -137,6 +137,8 @@ cluster:
     allowedTopologies: []
     parameters:
       csi.storage.k8s.io/fstype: ext4
+      # One of spec.storage.pools, which keep kinds of disks apart (see docs/how-to/pools.md).
+      # pool: default
       # Encrypts the volumes. Name the Secret with the keyring in spec.encryption.secretName first.
       # encrypted: "true"
 

@@ -75,7 +75,7 @@ class SmallCluster:
             "storage": {
                 "nodes": [{"name": self.node}],
                 "directories": [{"path": f"{inside}/disk", "size": "2Gi"}],
-                "pool": {"replicas": 1, "copysets": 4},
+                "pools": [{"name": "default", "replicas": 1, "copysets": 4}],
             },
             **self._spec,
         }

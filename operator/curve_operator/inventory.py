@@ -227,7 +227,7 @@ def _storage_class(item: Object) -> kube.StorageClass:
         waits_for_consumer=item.get("volumeBindingMode") == "WaitForFirstConsumer",
         # A diagnosis needs no other parameters, and those of other drivers may contain passwords.
         parameters={
-            key: value for key, value in (item.get("parameters") or {}).items() if key in ("filesystem", "poolset")
+            key: value for key, value in (item.get("parameters") or {}).items() if key in ("filesystem", "pool")
         },
     )
 

@@ -9,6 +9,8 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 
+from curve_storage.pool_names import DEFAULT_META_POOL
+
 GROUP = "operator.curve.io"
 VERSION = "v1"
 API = f"{GROUP}/{VERSION}"
@@ -39,8 +41,7 @@ DASHBOARD_AUDIENCE = "curve-dashboard"
 """The audience of ServiceAccount tokens that the dashboard accepts and the API server does not."""
 ETCD_CLIENT = "etcd-client"
 """The component name of the certificate with which the MDS and the operator connect to etcd."""
-META_POOL = "fs_meta"
-"""The name of the metaserver pool. The underscore makes it invalid as the name of a block pool."""
+META_POOL = DEFAULT_META_POOL
 STORE_DIRECTORY = "/object-stores"
 """The MDS directory of the object store volumes. The CSI driver's volumes are in /csi."""
 
@@ -51,6 +52,7 @@ LABEL_MANAGED_BY = "app.kubernetes.io/managed-by"
 LABEL_DAEMON = f"{GROUP}/daemon"
 LABEL_CLUSTER = f"{GROUP}/cluster"
 LABEL_ON_CLAIM = f"{GROUP}/on-volume-claim"
+LABEL_POOL = f"{GROUP}/pool"
 LABEL_REVISION = f"{GROUP}/revision"
 ANNOTATION_TEMPLATE = f"{GROUP}/template-hash"
 ANNOTATION_TRUST = f"{GROUP}/trust-hash"

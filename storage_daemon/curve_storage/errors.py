@@ -158,10 +158,10 @@ class NoSpace(ResourceExhausted):
     retryable = True
 
 
-class PoolsetFull(NoSpace):
-    """The request exceeds the capacity that the poolset may provision. Request less, or add disks to the poolset."""
+class PoolFull(NoSpace):
+    """The request exceeds the capacity that the pool may provision. Request less, or add disks to the pool."""
 
-    code = "poolset_full"
+    code = "pool_full"
 
 
 class SnapshotSpaceFull(ResourceExhausted):

@@ -34,7 +34,7 @@ def limit_of(size: int, labels: Mapping[str, str]) -> int:
 
 
 def trash_share(capacity: int, tenants: int) -> int:
-    """Return the bytes of trash that each tenant with trash keeps in a poolset or object store of this capacity."""
+    """Return the bytes of trash that each tenant with trash keeps in a pool or object store of this capacity."""
     return capacity * _TRASH_PERCENT // 100 // max(1, tenants)
 
 

@@ -63,6 +63,7 @@ ROLLED = "rolled out one failure domain at a time, stopping at the first daemon 
 MORE = "added disks are prepared; removed disks keep running because they still hold data"
 ONCE = "read only when the pool is created"
 PROBLEM = "the operator reports that it conflicts with the rest of the spec and changes nothing"
+SAME_POOL = "the same as none; the operator refuses to move an existing disk to another pool"
 PLACEMENT = {
     "nodeSelector": {"disk": "yes"},
     "tolerations": [{"operator": "Exists"}],
@@ -137,6 +138,7 @@ EDITS = (
         for key, value, why in (
             ("name", [{"name": "vdc"}], MORE),
             ("percentage", [{"name": "vdc", "percentage": 50}], ROLLED),
+            ("pool", [{"name": "vdc", "percentage": 50, "pool": "default"}], SAME_POOL),
         )
     ),
     *(
@@ -146,6 +148,7 @@ EDITS = (
             ("path", [{"path": "/d1", "size": "4Gi"}], MORE),
             ("size", [{"path": "/d0", "size": "8Gi"}], ROLLED),
             ("percentage", [{"path": "/d0", "percentage": 50}], ROLLED),
+            ("pool", [{"path": "/d0", "percentage": 50, "pool": "default"}], SAME_POOL),
         )
     ),
     *(
@@ -156,13 +159,14 @@ EDITS = (
             ("count", 4, "", MORE),
             ("zones", ["a", "b", "c"], "", MORE),
             ("percentage", 50, "", ROLLED),
+            ("pool", "default", "", SAME_POOL),
             ("size", "1Ti", "of a volume claim set cannot change", ""),
             ("storageClassName", "slow", "of a volume claim set cannot change", ""),
         )
-        if (section, key) != ("metaserver", "percentage")
+        if section == "storage" or key not in ("percentage", "pool")
     ),
     *_safe("a disk with this cluster's own label is never cleared", storage__wipeDevices=True),
-    *_safe(ONCE, storage__pool__scatterWidth=5),
+    Edit("storage.pools[].scatterWidth", [{"name": "default", "scatterWidth": 5}], why=ONCE),
     *_safe(PROBLEM, etcd__tlsSecretName="s"),
     *_safe("read when the cluster is deleted", cleanupConfirm="Confirm"),
     *_safe("the service keeps no data in its pods, and its tasks resume",
@@ -184,10 +188,11 @@ EDITS = (
     Edit("mds.config", {"listen": "0.0.0.0:1"}, "mds.config: the name, addresses"),
     Edit("mds.config", {"etcd.prefix": "/other/"}, "mds.config: the name, addresses"),
     Edit("storage.config", {"data": "/data/other"}, "storage.config: a chunkserver's name"),
-    Edit("storage.pool.name", "other", "cannot change after the pool is created"),
-    Edit("storage.pool.replicas", 2, "cannot change after the pool is created"),
-    Edit("storage.pool.zones", 2, "cannot change after the pool is created"),
-    Edit("storage.pool.copysets", 9, "cannot change after the pool is created"),
+    Edit("storage.pools[].name", [{"name": "default"}], why="the disks of a removed pool run until it is deleted"),
+    *(
+        Edit(f"storage.pools[].{key}", [{"name": "default", key: 1}], "cannot change after the pool is created")
+        for key in ("replicas", "zones", "copysets")
+    ),
     Edit("tls.enabled", False, "tls.enabled cannot change"),
     Edit("dataDir", "/srv/curve", "the data directory cannot change"),
     Edit("dataDir", "/var/lib/curve", why="what it is when none is given"),
@@ -211,6 +216,7 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "objectServer.config": ({}, {"objectServer": {"config": {"log_level": "debug"}}}, ""),
     "objectServer.resources": ({}, {"objectServer": {"resources": {"requests": {"cpu": "1"}}}}, ""),
     "objectServer.placement": ({}, {"objectServer": {"placement": PLACEMENT}}, ""),
+    "objectServer.pool": ({}, {"objectServer": {"pool": "hdd"}}, ""),
     "objectServer.size": ({}, {"objectServer": {"size": "1Ti"}}, ""),
     "objectServer.maxSize": ({}, {"objectServer": {"maxSize": "1Ti"}}, ""),
     "objectServer.stores": ({"objectServer": {"stores": 3}}, {"objectServer": {"stores": 2}}, ""),

@@ -64,7 +64,7 @@ class FakeMds:
             address=address,
             server=config["server"],
             zone=config["zone"],
-            physical_pool=config["physical_pool"],
+            pool=config["pool"],
             kind=pb.POOL_KIND_META if meta else pb.POOL_KIND_BLOCK,
             online=pb.ONLINE_STATE_ONLINE,
             last_heartbeat_ms=1,

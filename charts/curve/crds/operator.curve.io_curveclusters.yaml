@@ -634,6 +634,12 @@ spec:
                                 maximum: 100
                                 minimum: 1
                                 type: integer
+                              pool:
+                                maxLength: 48
+                                pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                                type: string
+                                description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                                  change
                             required: &id001
                             - name
                             type: object
@@ -660,6 +666,12 @@ spec:
                                 type: integer
                                 description: Percentage of the free space at the first start to preallocate, instead
                                   of a size. If the file system holds other data, at least a fifth of it stays free
+                              pool:
+                                maxLength: 48
+                                pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                                type: string
+                                description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                                  change
                             type: object
                             x-kubernetes-validations:
                             - &id002
@@ -689,6 +701,12 @@ spec:
                           maximum: 100
                           minimum: 1
                           type: integer
+                        pool:
+                          maxLength: 48
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                            change
                       required: *id001
                       type: object
                     maxItems: 64
@@ -714,6 +732,12 @@ spec:
                           type: integer
                           description: Percentage of the free space at the first start to preallocate, instead of
                             a size. If the file system holds other data, at least a fifth of it stays free
+                        pool:
+                          maxLength: 48
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                            change
                       type: object
                       x-kubernetes-validations:
                       - *id002
@@ -761,6 +785,12 @@ spec:
                           maximum: 100
                           minimum: 1
                           type: integer
+                        pool:
+                          maxLength: 48
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                            change
                       required:
                       - name
                       - storageClassName
@@ -797,46 +827,59 @@ spec:
                     type: string
                     description: Limit on the data that each chunkserver sends to rebuild or move replicas. At least
                       1Mi. Defaults to 200Mi
-                  pool:
-                    description: The pool in which block volumes are stored.
-                    properties:
-                      name:
-                        default: default
-                        maxLength: 63
-                        pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                        type: string
-                      replicas:
-                        default: 3
-                        maximum: 7
-                        minimum: 1
-                        type: integer
-                      zones:
-                        maximum: 7
-                        minimum: 1
-                        type: integer
-                        description: Number of distinct zones that each copyset spans. Defaults to replicas
-                      copysets:
-                        maximum: 100000
-                        minimum: 1
-                        type: integer
-                        description: Fixed total number of copysets. By default it grows with the disks
-                      scatterWidth:
-                        maximum: 100
-                        minimum: 0
-                        type: integer
-                    type: object
+                  pools:
                     default:
-                      name: default
+                    - name: default
                       replicas: 3
+                    description: The pools from which StorageClasses choose. Each disk belongs to one. The list
+                      must include the pool default
+                    items:
+                      description: A group of disks in which block volumes are stored with the same number of replicas.
+                      properties:
+                        name:
+                          maxLength: 48
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        replicas:
+                          default: 3
+                          description: Number of replicas. 2 is refused, because both would be needed for any I/O
+                          maximum: 7
+                          minimum: 1
+                          type: integer
+                        zones:
+                          maximum: 7
+                          minimum: 1
+                          type: integer
+                          description: Number of distinct zones that each copyset spans. Defaults to replicas
+                        copysets:
+                          maximum: 100000
+                          minimum: 1
+                          type: integer
+                          description: Fixed total number of copysets. By default it grows with the disks
+                        scatterWidth:
+                          maximum: 100
+                          minimum: 0
+                          type: integer
+                      required:
+                      - name
+                      type: object
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                    x-kubernetes-validations:
+                    - message: 'storage.pools lacks the default pool: add {name: default}'
+                      rule: self.exists(p, p.name == 'default')
                 type: object
                 x-kubernetes-validations:
                 - message: 'storage selects no nodes: set nodeSelector ({} selects all nodes), nodes or volumeClaimSets'
                   rule: has(self.nodeSelector) || has(self.nodes) || has(self.volumeClaimSets)
                 - message: 'storage.config: a chunkserver''s name, addresses, topology and data directory cannot
                     change. Revert the change'
-                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|pool)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|pool)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
               metaserver:
                 description: Metaservers for shared file systems. None run by default; {} enables them with default
@@ -964,7 +1007,7 @@ spec:
                         maximum: 7
                         minimum: 1
                         type: integer
-                        description: Number of replicas. Defaults to storage.pool.replicas, or 3 without storage
+                        description: Number of replicas. Defaults to that of the default pool, or 3 without storage
                       zones:
                         maximum: 7
                         minimum: 1
@@ -1029,9 +1072,9 @@ spec:
                 x-kubernetes-validations:
                 - message: 'metaserver.config: a metaserver''s name, addresses, topology and data directory cannot
                     change. Revert the change'
-                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|pool)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|pool)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
             type: object
             x-kubernetes-validations:
@@ -1153,6 +1196,8 @@ spec:
                     path:
                       description: Device, directory or name of the PersistentVolumeClaim
                       type: string
+                    pool:
+                      type: string
                     zone:
                       type: string
                     server:
@@ -1204,6 +1249,8 @@ spec:
                       type: string
                     path:
                       description: Device, directory or name of the PersistentVolumeClaim
+                      type: string
+                    pool:
                       type: string
                     zone:
                       type: string
@@ -1330,6 +1377,7 @@ spec:
                   required:
                   - name
                   type: object
+                maxItems: 2000
                 type: array
               volumes:
                 type: integer
@@ -1345,7 +1393,7 @@ spec:
                 description: ID of the cluster, once the MDS has reported it
                 type: string
               poolCreated:
-                description: Whether the pool has been created, so that volumes may exist
+                description: Whether the default pool has been created, so that volumes may exist
                 type: boolean
               metaPoolCreated:
                 description: Whether the metaserver pool has been created, so that file systems may exist
@@ -1425,14 +1473,12 @@ spec:
         - rule: size(self.metadata.name) <= 30
           message: a cluster's name can have at most 30 characters, because pod names are derived from it
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.storage)
-            || !has(oldSelf.spec.storage) || (has(self.spec.storage.pool.name) == has(oldSelf.spec.storage.pool.name)
-            && (!has(self.spec.storage.pool.name) || self.spec.storage.pool.name == oldSelf.spec.storage.pool.name)
-            && has(self.spec.storage.pool.replicas) == has(oldSelf.spec.storage.pool.replicas) && (!has(self.spec.storage.pool.replicas)
-            || self.spec.storage.pool.replicas == oldSelf.spec.storage.pool.replicas) && has(self.spec.storage.pool.zones)
-            == has(oldSelf.spec.storage.pool.zones) && (!has(self.spec.storage.pool.zones) || self.spec.storage.pool.zones
-            == oldSelf.spec.storage.pool.zones) && has(self.spec.storage.pool.copysets) == has(oldSelf.spec.storage.pool.copysets)
-            && (!has(self.spec.storage.pool.copysets) || self.spec.storage.pool.copysets == oldSelf.spec.storage.pool.copysets))'
-          message: name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert
+            || !has(oldSelf.spec.storage) || oldSelf.spec.storage.pools.all(old, self.spec.storage.pools.all(now,
+            now.name != old.name || (has(now.replicas) == has(old.replicas) && (!has(now.replicas) || now.replicas
+            == old.replicas) && has(now.zones) == has(old.zones) && (!has(now.zones) || now.zones == old.zones)
+            && has(now.copysets) == has(old.copysets) && (!has(now.copysets) || now.copysets == old.copysets)))
+            || !(old.name == ''default'' || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)))'
+          message: replicas, zones and copysets in storage.pools cannot change after the pool is created. Revert
             the change
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)
             || !has(oldSelf.spec.etcd.endpoints) || size(oldSelf.spec.etcd.endpoints) == 0 || oldSelf.spec.etcd.endpoints.exists(one,

@@ -188,6 +188,12 @@ spec:
                     additionalProperties:
                       maxLength: 4096
                       type: string
+                  pool:
+                    maxLength: 48
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    type: string
+                    description: Pool of the volume. Defaults to the pool default. A change applies only to stores
+                      that are added afterwards
                   size:
                     default: 10Gi
                     description: Initial size of the volume. It can only be increased

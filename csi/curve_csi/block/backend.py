@@ -12,14 +12,13 @@ from curve_storage.client.backups import BackupClient
 from curve_storage.clock import SystemClock
 from curve_storage.config import TlsFiles
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
 """Timeout in seconds for each MDS call."""
-# The MDS uses this poolset for a volume that does not name one.
-DEFAULT_POOLSET = "default"
 NAME_LABEL = "csi.name"
 FILESYSTEM_LABEL = "csi.fstype"
 
@@ -33,13 +32,13 @@ class Capacity:
 
 
 def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
-    """Raise AlreadyExists if a volume differs in size, poolset, encryption or source. A limit of 0 means none."""
+    """Raise AlreadyExists if a volume differs in size, pool, encryption or source. A limit of 0 means none."""
     source = found.labels.get(SOURCE_LABEL)
     fits = found.size >= wanted.size and (not limit or found.size <= limit) and found.encrypted == wanted.encrypted
-    if not fits or wanted.poolset not in ("", found.poolset) or source != wanted.labels.get(SOURCE_LABEL):
+    if not fits or wanted.pool not in ("", found.pool) or source != wanted.labels.get(SOURCE_LABEL):
         raise AlreadyExists(
             f"{'an encrypted' if found.encrypted else 'a'} volume of this name exists with {format_size(found.size)} "
-            f"in poolset {found.poolset}, and was created {f'from {source}' if source else 'empty'}",
+            f"in pool {found.pool}, and was created {f'from {source}' if source else 'empty'}",
             where=wanted.labels[NAME_LABEL],
             todo="Choose another name, or delete that volume first",
         )
@@ -63,7 +62,7 @@ class BlockBackend:
         return self._cluster_id
 
     async def id_of(self, volume: mds.Volume) -> VolumeId:
-        return volume_id.create(await self.cluster_id(), volume.poolset or DEFAULT_POOLSET, volume.id)
+        return volume_id.create(await self.cluster_id(), volume.pool or DEFAULT_POOL, volume.id)
 
     async def get(self, csi_id: str) -> mds.Volume:
         """Return the volume with this CSI volume ID.
@@ -95,7 +94,7 @@ class BlockBackend:
         name: str,
         size: int,
         *,
-        poolset: str,
+        pool: str,
         owner: str,
         labels: dict[str, str],
         throttle: mds.Throttle | None = None,
@@ -106,7 +105,7 @@ class BlockBackend:
             path=volume_id.path_for(name),
             size=size,
             owner=owner,
-            poolset=poolset,
+            pool=pool,
             labels={NAME_LABEL: name, CREATOR_LABEL: self.driver, **labels},
             throttle=throttle,
             create_parents=True,
@@ -181,16 +180,16 @@ class BlockBackend:
         volumes = [entry for entry in reply.entries if not entry.directory]
         return volumes, reply.entries[-1].path if reply.more else ""
 
-    async def capacity(self, poolset: str) -> Capacity:
-        """Return the capacity of a poolset ('' for the default), as the MDS calculates it when creating volumes."""
+    async def capacity(self, pool: str) -> Capacity:
+        """Return the capacity of a pool ('' for the default), as the MDS calculates it when creating volumes."""
         reply = await self.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
-        poolset = poolset or DEFAULT_POOLSET
-        for found in reply.poolsets:
-            if found.name == poolset:
+        pool = pool or DEFAULT_POOL
+        for found in reply.pools:
+            if found.name == pool and found.kind == mds.POOL_KIND_BLOCK:
                 return Capacity(found.left, found.largest_volume)
         raise InvalidArgument(
-            f"there is no pool in poolset {poolset!r}",
-            where="parameters.poolset",
+            f"there is no pool {pool!r} for volumes",
+            where="parameters.pool",
             todo="List the existing pools with `curve pool list`",
         )
 

@@ -74,7 +74,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         wanted = self._backend.describe_new(
             request.name,
             size,
-            poolset=class_parameters.poolset,
+            pool=class_parameters.pool,
             owner=class_parameters.owner,
             labels=labels,
             throttle=throttle,
@@ -238,8 +238,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return reply
 
     async def GetCapacity(self, request: csi.GetCapacityRequest, context: Any) -> csi.GetCapacityResponse:
-        poolset = parameters.parse(request.parameters).poolset
-        capacity = await self._backend.capacity(poolset)
+        pool = parameters.parse(request.parameters).pool
+        capacity = await self._backend.capacity(pool)
         if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
         return csi.GetCapacityResponse(

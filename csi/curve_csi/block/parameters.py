@@ -17,7 +17,7 @@ WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
 ENCRYPTED = "encrypted"
 _IMMUTABLE = (
-    "poolset",
+    "pool",
     "owner",
     "fsType",
     "mkfsOptions",
@@ -37,7 +37,7 @@ Such a volume is mounted with the file system that it holds, whichever type its 
 ATTRIBUTES = ("path", COPIED, *_IMMUTABLE)
 """The volumeAttributes that a PersistentVolume may have.
 
-Those that only apply when a volume is created, such as `poolset`, are accepted and ignored. I/O limits are refused,
+Those that only apply when a volume is created, such as `pool`, are accepted and ignored. I/O limits are refused,
 because an administrator would expect them to take effect.
 """
 PURGE_LABEL = "csi.on-delete"
@@ -54,7 +54,7 @@ class Parameters:
         labels: The settings that the MDS reads from the labels of the volume.
     """
 
-    poolset: str = ""
+    pool: str = ""
     owner: str = "csi"
     filesystem: str = ""
     mkfs_options: str = ""
@@ -133,7 +133,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
                 todo=f"Use one of: {', '.join(word for word in allowed if word)}",
             )
     return Parameters(
-        poolset=own.get("poolset", ""),
+        pool=own.get("pool", ""),
         owner=own.get("owner", "csi"),
         filesystem=filesystem,
         mkfs_options=own.get("mkfsOptions", ""),

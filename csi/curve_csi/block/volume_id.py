@@ -1,6 +1,6 @@
 """CSI volume IDs and MDS paths of block volumes. They are deterministic, which makes CreateVolume idempotent.
 
-An ID has the form `1.<cluster>.<poolset>.<volume number in hex>`, and at most 128 bytes as the CSI specification
+An ID has the form `1.<cluster>.<pool>.<volume number in hex>`, and at most 128 bytes as the CSI specification
 requires. The path is `/csi/<name>`, where a request name that is not a DNS-like label is replaced by its hash.
 """
 
@@ -22,25 +22,25 @@ class VolumeId(NamedTuple):
     """A parsed CSI volume ID. `number` is the volume's ID at the MDS."""
 
     cluster: str
-    poolset: str
+    pool: str
     number: int
 
     def __str__(self) -> str:
-        return f"{VERSION}.{self.cluster}.{self.poolset}.{self.number:x}"
+        return f"{VERSION}.{self.cluster}.{self.pool}.{self.number:x}"
 
 
-def create(cluster: str, poolset: str, number: int) -> VolumeId:
-    """Build a volume ID. Raises InvalidArgument if the cluster ID or the poolset name is not valid in one."""
-    for what, word in (("cluster id", cluster), ("poolset", poolset)):
+def create(cluster: str, pool: str, number: int) -> VolumeId:
+    """Build a volume ID. Raises InvalidArgument if the cluster ID or the pool name is not valid in one."""
+    for what, word in (("cluster id", cluster), ("pool", pool)):
         if not _WORD.match(word):
             raise InvalidArgument(
                 f"{what} {word!r} cannot be part of a volume id",
                 todo="Use at most 48 letters, digits, - and _",
             )
-    result = VolumeId(cluster, poolset, number)
+    result = VolumeId(cluster, pool, number)
     if len(str(result)) > MAX_ID_LENGTH:
         raise InvalidArgument(
-            f"volume id {result} is longer than {MAX_ID_LENGTH} bytes", todo="Use a shorter poolset name"
+            f"volume id {result} is longer than {MAX_ID_LENGTH} bytes", todo="Use a shorter pool name"
         )
     return result
 

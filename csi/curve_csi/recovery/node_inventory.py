@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from curve_csi.block import volume_id
-from curve_csi.block.backend import DEFAULT_POOLSET
 from curve_storage.client.cluster import Cluster
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 
 MDS_TIMEOUT = 5.0
@@ -26,7 +26,7 @@ class NodeInventory:
 
     def handle(self, volume: mds.HeldVolume) -> str:
         """Return the CSI volume handle by which Kubernetes knows a volume."""
-        return str(volume_id.VolumeId(self.cluster, volume.poolset or DEFAULT_POOLSET, volume.id))
+        return str(volume_id.VolumeId(self.cluster, volume.pool or DEFAULT_POOL, volume.id))
 
 
 async def fetch_inventory(cluster: Cluster, silent: float) -> NodeInventory:

@@ -24,7 +24,7 @@ from curve_storage.errors import (
     InvalidArgument,
     NotFound,
     OutOfRange,
-    PoolsetFull,
+    PoolFull,
     ResourceExhausted,
     SnapshotSpaceFull,
     Unavailable,
@@ -52,7 +52,7 @@ _REFUSALS = (InvalidArgument, AlreadyExists, FailedPrecondition)
 
 def for_caller(method: str, error: CurveError) -> CurveError:
     """Return the error to send to the caller of the CSI method `method`, such as "CreateVolume"."""
-    if isinstance(error, PoolsetFull) and method == "ControllerExpandVolume":
+    if isinstance(error, PoolFull) and method == "ControllerExpandVolume":
         return OutOfRange(error.what, where=error.where, todo=f"{error.todo}; or set the PVC to a smaller size")
     return Unavailable(error.what, where=error.where, todo=error.todo) if _must_be_retried(method, error) else error
 
@@ -61,9 +61,9 @@ def _must_be_retried(method: str, error: CurveError) -> bool:
     """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
     if isinstance(error, SnapshotSpaceFull):
         return method not in ("CreateVolume", "CreateSnapshot", "CreateVolumeGroupSnapshot")
-    # Unless a poolset is full, ResourceExhausted means that the MDS or its etcd is overloaded or full.
+    # Unless a pool is full, ResourceExhausted means that the MDS or its etcd is overloaded or full.
     if isinstance(error, ResourceExhausted):
-        return not (isinstance(error, PoolsetFull) and method == "CreateVolume")
+        return not (isinstance(error, PoolFull) and method == "CreateVolume")
     # A ConfigError is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
     if isinstance(error, ConfigError):
         return True

@@ -10,7 +10,7 @@ from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots.jobs import Report
 from curve_csi.spec.validation import require
 from curve_storage.client.backups import BackupClient, to_exception
-from curve_storage.errors import FailedPrecondition, NotFound, OutOfRange, PoolsetFull
+from curve_storage.errors import FailedPrecondition, NotFound, OutOfRange, PoolFull
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.units import format_size
 
@@ -42,7 +42,7 @@ def check_fits(source_id: str, size: int, limit: int) -> None:
 
 
 async def follow_copy(client: BackupClient, task_id: str, report: Report) -> None:
-    """Wait for a restore or copy by the snapshotclone service. A failure raises FailedPrecondition or PoolsetFull."""
+    """Wait for a restore or copy by the snapshotclone service. A failure raises FailedPrecondition or PoolFull."""
 
     def report_task(task: pb.Task) -> None:
         waiting = f", and the copy is waiting: {to_exception(task.error)}" if task.error.what else ""
@@ -51,7 +51,7 @@ async def follow_copy(client: BackupClient, task_id: str, report: Report) -> Non
     task = await client.wait(task_id, report_task, check=False)
     if task.state == pb.STATE_FAILED:
         error = to_exception(task.error)
-        if isinstance(error, PoolsetFull):
+        if isinstance(error, PoolFull):
             raise error
         # A failed task leaves no volume, which this status code tells the provisioner.
         raise FailedPrecondition(f"cannot copy {task.source}: {error.what}", where=error.where, todo=error.todo)

@@ -7,7 +7,10 @@ from typing import Annotated, Any
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from curve_storage.pool_names import MAX_POOL_NAME_LENGTH
+
 NODE_NAME = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
+POOL_NAME = Annotated[str, Field(max_length=MAX_POOL_NAME_LENGTH, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
 ABSOLUTE_PATH = Annotated[str, Field(max_length=512, pattern=r"^/[^\s:]*$")]
 PORT = Annotated[int, Field(ge=1, le=65535)]
 QUANTITY = Annotated[str, Field(max_length=32, pattern=r"^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$")]

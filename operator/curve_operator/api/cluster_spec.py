@@ -11,6 +11,7 @@ from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
     NODE_NAME,
+    POOL_NAME,
     PORT,
     QUANTITY,
     SECRET_REFERENCE,
@@ -22,6 +23,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
+from curve_storage.pool_names import DEFAULT_POOL
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -33,20 +35,25 @@ ETCD_KEYS = (
 )
 """The immutable etcd flags."""
 MDS_KEYS = "^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$"
-CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|physical_pool)$"
+CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|pool)$"
 
 POOL_CREATED = "has(self.status) && has(self.status.poolCreated) && self.status.poolCreated"
 ENDPOINTS = "spec.etcd.endpoints"
+_IS_CREATED = (
+    f"old.name == '{DEFAULT_POOL}' || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)"
+)
+_IS_UNCHANGED = immutable("replicas", "zones", "copysets").replace("oldSelf.", "old.").replace("self.", "now.")
 POOL_RULES = [
     rule(
         f"!({POOL_CREATED}) || !has(self.spec.storage) || !has(oldSelf.spec.storage)"
-        f" || ({immutable('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
-        "name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert the change",
+        " || oldSelf.spec.storage.pools.all(old,"
+        f" self.spec.storage.pools.all(now, now.name != old.name || ({_IS_UNCHANGED})) || !({_IS_CREATED}))",
+        "replicas, zones and copysets in storage.pools cannot change after the pool is created. Revert the change",
     ),
 ]
-"""CEL rules that make the block pool's settings immutable once the pool has been created.
+"""CEL rules that make the settings of a block pool immutable once it has been created.
 
-They apply to the whole resource instead of its spec, because they read `status.poolCreated`.
+They apply to the whole resource instead of its spec, because they read the status.
 """
 ETCD_ENDPOINTS_RULE = rule(
     f"!({POOL_CREATED}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
@@ -201,6 +208,12 @@ class Mds(Daemon):
     http_port: PORT = 6701
 
 
+def _pool_of_disk() -> Any:
+    return Field(
+        default=None, description="Name of a pool in storage.pools. Defaults to the pool default. It cannot change"
+    )
+
+
 class Device(ApiModel):
     """A block device that one chunkserver formats and uses."""
 
@@ -212,6 +225,7 @@ class Device(ApiModel):
     percentage: int = Field(
         default=90, ge=1, le=100, description="Percentage of the disk to preallocate as chunk files"
     )
+    pool: POOL_NAME | None = _pool_of_disk()
 
 
 class Directory(ApiModel):
@@ -235,6 +249,7 @@ class Directory(ApiModel):
         description="Percentage of the free space at the first start to preallocate, instead of a size. If the "
         "file system holds other data, at least a fifth of it stays free",
     )
+    pool: POOL_NAME | None = _pool_of_disk()
 
 
 class StorageNode(ApiModel):
@@ -281,13 +296,16 @@ class ChunkserverClaimSet(VolumeClaimSet):
     percentage: int = Field(
         default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
     )
+    pool: POOL_NAME | None = _pool_of_disk()
 
 
 class Pool(ApiModel):
-    """The pool in which block volumes are stored."""
+    """A group of disks in which block volumes are stored with the same number of replicas."""
 
-    name: str = Field(default="default", max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")
-    replicas: int = Field(default=3, ge=1, le=7)
+    name: POOL_NAME
+    replicas: int = Field(
+        default=3, ge=1, le=7, description="Number of replicas. 2 is refused, because both would be needed for any I/O"
+    )
     zones: int | None = Field(
         default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans. Defaults to replicas"
     )
@@ -342,7 +360,23 @@ class Storage(Daemon):
         description="Limit on the data that each chunkserver sends to rebuild or move replicas. At least 1Mi. Defaults "
         "to 200Mi",
     )
-    pool: Pool = Pool()
+    pools: list[Pool] = Field(
+        default=[Pool(name=DEFAULT_POOL)],
+        max_length=16,
+        description="The pools from which StorageClasses choose. Each disk belongs to one. The list must include the "
+        "pool default",
+        json_schema_extra={
+            "default": [{"name": DEFAULT_POOL, "replicas": 3}],
+            "x-kubernetes-list-type": "map",
+            "x-kubernetes-list-map-keys": ["name"],
+            **rules(
+                rule(
+                    f"self.exists(p, p.name == '{DEFAULT_POOL}')",
+                    "storage.pools lacks the default pool: add {name: default}",
+                )
+            ),
+        },
+    )
 
 
 class MetaPool(ApiModel):
@@ -352,7 +386,7 @@ class MetaPool(ApiModel):
         default=None,
         ge=1,
         le=7,
-        description="Number of replicas. Defaults to storage.pool.replicas, or 3 without storage",
+        description="Number of replicas. Defaults to that of the default pool, or 3 without storage",
     )
     zones: int | None = Field(default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans")
     copysets: int | None = Field(

@@ -76,6 +76,7 @@ class DiskStatus(ApiModel):
     name: str = Field(description="Name of the daemon's StatefulSet")
     node: str = Field(description="Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim")
     path: str = Field(description="Device, directory or name of the PersistentVolumeClaim")
+    pool: str = ""
     zone: str = ""
     server: str = Field(default="", description="Server name under which the daemon registers with the MDS")
     target_zone: str = Field(
@@ -139,7 +140,8 @@ class ClusterStatus(ApiModel):
     )
     copysets: CopysetCount = CopysetCount()
     capacity: Capacity = Capacity()
-    pools: list[PoolStatus] = []
+    # The API server needs the bound to estimate the cost of the CEL rule that reads this list.
+    pools: list[PoolStatus] = Field(default=[], max_length=2000)
     volumes: int = 0
     store_volumes: int = Field(
         default=0, description="Number of volumes that are the object store of a CurveFilesystem"
@@ -148,7 +150,7 @@ class ClusterStatus(ApiModel):
     filesystems_in_use: int = Field(default=0, description="Number of file systems that block the cluster's deletion")
     cluster_id: str = Field(default="", description="ID of the cluster, once the MDS has reported it")
     pool_created: bool = Field(
-        default=False, description="Whether the pool has been created, so that volumes may exist"
+        default=False, description="Whether the default pool has been created, so that volumes may exist"
     )
     meta_pool_created: bool = Field(
         default=False, description="Whether the metaserver pool has been created, so that file systems may exist"

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.base import ApiModel, immutable, rule, rules
+from curve_operator.api.base import POOL_NAME, ApiModel, immutable, rule, rules
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.api.cluster_status import Condition
 from curve_operator.api.s3 import S3Bucket, SecretRef
@@ -43,6 +43,11 @@ class ObjectServer(Daemon):
                 "those keys",
             )
         )
+    )
+    pool: POOL_NAME | None = Field(
+        default=None,
+        description="Pool of the volume. Defaults to the pool default. A change applies only to stores that are added "
+        "afterwards",
     )
     size: SIZE = Field(
         default="10Gi",

@@ -147,7 +147,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 address=item.address,
                 server=item.server,
                 zone=item.zone,
-                physical_pool=item.physical_pool,
+                pool=item.pool,
                 online=item.online != pb.ONLINE_STATE_OFFLINE and item.last_heartbeat_ms > 0,
                 state=_DISK_STATES.get(item.disk, "error"),
                 format_percent=item.format_percent,

@@ -1,21 +1,23 @@
-"""The chunkserver component: one daemon for each device, directory or PVC in `spec.storage`, and the block pool."""
+"""The chunkserver component: one daemon for each device, directory or PVC in `spec.storage`, and their pools."""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
-from curve_operator.api.cluster_spec import Device, Directory, Storage
+from curve_operator.api.cluster_spec import Device, Directory, Pool, Storage
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress
 from curve_operator.components.replica_server import PoolSpec, ReplicaServers
-from curve_operator.model.actions import CreatePool, Plan
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.units import MiB, parse_size
 
 NAME = "chunkserver"
@@ -31,7 +33,6 @@ def _replicas(settings: ClusterSettings) -> ReplicaServers:
         "ChunkserverReady",
         storage.port,
         storage.http_port,
-        storage.pool.name,
         storage.pods,
         REQUESTS,
         storage.wipe_devices,
@@ -48,11 +49,12 @@ def objects(context: PlanContext) -> list[Manifest]:
     return _replicas(context.settings).objects(context, context.layout.slots)
 
 
-def pool_of(storage: StorageSettings) -> CreatePool:
-    pool = storage.pool
-    return CreatePool(
-        pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0
-    )
+def pools_of(storage: StorageSettings) -> list[CreatePool]:
+    """Return the desired block pools, with the default pool first."""
+    return [
+        CreatePool(pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0)
+        for pool in storage.pools.values()
+    ]
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
@@ -63,17 +65,29 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan.wait_for("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
     daemons = _replicas(context.settings)
     blocker = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
-    desired = PoolSpec(
-        pool_of(storage),
-        "PoolReady",
-        "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pool",
-    )
-    disks = DiskSet("DisksRemoved", layout.slots, layout.removed, desired.pool, layout.missing_nodes)
+    disks = DiskSet("DisksRemoved", layout.slots, layout.removed, pools_of(storage), layout.missing_nodes)
     progress = daemons.plan_rollout(
         context, plan, layout.slots, plan_scale_in(context.observed, disks, context.now, plan), blocker
     )
-    daemons.plan_pool(context, plan, layout.slots, desired, mds_serves=earlier["mds"].serves)
+    plan.conditions.append(_plan_pools(context, plan, daemons, mds_serves=earlier["mds"].serves))
     return progress
+
+
+def _plan_pools(context: PlanContext, plan: Plan, daemons: ReplicaServers, *, mds_serves: bool) -> ConditionUpdate:
+    """Plan the creation of the pools. Return one condition, which describes those that are in the worst state."""
+    pools = pools_of(context.settings.storage)
+    # `status.poolCreated`, which protects the cluster's data, follows the default pool. No other may precede it.
+    if context.observed.mds.pool(DEFAULT_POOL) is None:
+        pools = pools[:1]
+    hint = "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pools"
+    found = [
+        daemons.plan_pool(
+            context, plan, context.layout.slots_in(pool.name), PoolSpec(pool, "PoolReady", hint), mds_serves=mds_serves
+        )
+        for pool in pools
+    ]
+    worst = [each for each in found if not each.ok] or [each for each in found if each.reason != "Healthy"] or found
+    return replace(worst[0], message="; ".join(each.message for each in worst))
 
 
 def count(context: PlanContext) -> DaemonCount:
@@ -92,9 +106,12 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
     if storage is None:
         empty = Storage()
         pods = options_of(empty, reader.common, {})
-        return StorageSettings(None, (), (), empty.port, empty.http_port, False, empty.pool, pods, enabled=False)
+        return StorageSettings(
+            None, (), (), empty.port, empty.http_port, False, _pools(reader, empty), pods, enabled=False
+        )
     if storage.port == storage.http_port:
         reader.problems.append(f"storage.port and storage.httpPort are both {storage.port}: give two ports")
+    pools = _pools(reader, storage)
     disks = _disks(reader, "storage", storage.devices, storage.directories)
     requests = _requests(reader, storage, disks)
     claim_sets = tuple(storage.volume_claim_sets or ())
@@ -109,11 +126,16 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
             "no disks: list block devices in storage.devices or directories in storage.directories "
             "(on each node), or per node in storage.nodes"
         )
-    pool = storage.pool
-    if (pool.zones or pool.replicas) > pool.replicas:
+    used = {disk.pool for group in (disks, *(request.disks for request in requests)) for disk in group}
+    used |= {each.pool or DEFAULT_POOL for each in claim_sets}
+    for name in sorted(used - pools.keys()):
         reader.problems.append(
-            f"storage.pool.zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
+            f"a disk names the pool {name}, which is not in storage.pools: add it, or correct the name"
         )
+        # The disks must not count as removed meanwhile.
+        pools[name] = Pool(name=name)
+    if used and DEFAULT_POOL not in used:
+        reader.problems.append(f"the pool {DEFAULT_POOL} has no disks: list at least one disk without `pool`")
     return StorageSettings(
         node_selector=storage.node_selector,
         requests=requests,
@@ -121,10 +143,24 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         port=storage.port,
         http_port=storage.http_port,
         wipe_devices=storage.wipe_devices,
-        pool=pool,
+        pools=pools,
         pods=options_of(storage, reader.common, _config(reader, storage)),
         claim_sets=claim_sets,
     )
+
+
+def _pools(reader: SpecReader, storage: Storage) -> dict[str, Pool]:
+    for pool in storage.pools:
+        if (pool.zones or pool.replicas) > pool.replicas:
+            reader.problems.append(
+                f"storage.pools[{pool.name}].zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
+            )
+        if pool.replicas == 2:
+            reader.problems.append(
+                f"storage.pools[{pool.name}] has 2 replicas, so its volumes would stop when either fails: give 3, or "
+                "1 for data that may be lost"
+            )
+    return {DEFAULT_POOL: Pool(name=DEFAULT_POOL)} | {pool.name: pool for pool in storage.pools}
 
 
 def _config(reader: SpecReader, storage: Storage) -> dict[str, Any]:
@@ -138,7 +174,7 @@ def _config(reader: SpecReader, storage: Storage) -> dict[str, Any]:
 
 
 def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
-    spec, pool = reader.spec, storage.pool
+    spec = reader.spec
     # A chunkserver on a PVC could move to a storage node, which would then hold two replicas of a chunk.
     if storage.node_selector is not None or storage.nodes:
         reader.problems.append(
@@ -150,11 +186,13 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
             "storage.volumeClaimSets leaves no storage nodes for the data of etcd: set etcd.volumeClaim, or list "
             "nodes in spec.nodes"
         )
-    if (pool.zones or pool.replicas) < pool.replicas and any(each.zones for each in storage.volume_claim_sets or ()):
-        reader.problems.append(
-            f"storage.pool.zones {pool.zones} would let two replicas in one zone share a node: remove it, or remove "
-            "the zones of storage.volumeClaimSets"
-        )
+    in_zones = {each.pool or DEFAULT_POOL for each in storage.volume_claim_sets or () if each.zones}
+    for pool in storage.pools:
+        if pool.name in in_zones and (pool.zones or pool.replicas) < pool.replicas:
+            reader.problems.append(
+                f"storage.pools[{pool.name}].zones {pool.zones} would let two replicas in one zone share a node: "
+                "remove it, or remove the zones of storage.volumeClaimSets"
+            )
 
 
 def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
@@ -178,7 +216,7 @@ def _disks(
             continue
         if path in found:
             reader.problems.append(f"{section}.devices: {path} is listed twice: list it once")
-        found[path] = DiskRequest(path, device=True, percent=device.percentage)
+        found[path] = DiskRequest(path, device=True, percent=device.percentage, pool=device.pool or DEFAULT_POOL)
     for directory in directories or ():
         path = (directory.path or f"{reader.own_directory}/disk0").rstrip("/")
         if path in SYSTEM_DIRECTORIES:
@@ -188,7 +226,13 @@ def _disks(
             continue
         if path in found:
             reader.problems.append(f"{section}.directories: {path} is listed twice: list it once")
-        found[path] = DiskRequest(path, device=False, percent=directory.percentage or 0, size=directory.size or "")
+        found[path] = DiskRequest(
+            path,
+            device=False,
+            percent=directory.percentage or 0,
+            size=directory.size or "",
+            pool=directory.pool or DEFAULT_POOL,
+        )
     paths = sorted(item.path for item in found.values() if not item.device)
     for shorter, longer in itertools.pairwise(paths):
         if longer.startswith(shorter + "/"):

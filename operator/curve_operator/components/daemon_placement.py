@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from curve_operator.components import chunkserver, metaserver
 from curve_operator.model.observed import ObservedCluster
-from curve_operator.model.placement import ClusterLayout, compute_layout
+from curve_operator.model.placement import ClusterLayout, Slot, compute_layout
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import zone_spread
 from curve_operator.planning.metaserver_placement import with_metaservers
@@ -21,16 +21,22 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         settings, nodes, observed.existing("chunkserver"), etcd, observed.recorded_in_status("chunkserver"), taken
     )
     layout = with_metaservers(layout, settings, observed)
-    frozen = bool(settings.paused or settings.problems)
-    pool = chunkserver.pool_of(settings.storage)
-    slots, left = zone_spread.advance_spread(observed, layout.slots, layout.own_zones, pool, frozen=frozen)
+    frozen = bool(settings.paused or settings.problems or layout.problems)
+    slots: tuple[Slot, ...] = ()
+    left = []
+    for pool in chunkserver.pools_of(settings.storage):
+        placed, work = zone_spread.advance_spread(
+            observed, layout.slots_in(pool.name), layout.own_zones[pool.name], pool, frozen=frozen
+        )
+        slots += placed
+        left.append(work)
     metaservers, meta_left = layout.metaservers, None
     if settings.metaserver is not None:
         pool = metaserver.pool_of(settings.metaserver)
         metaservers, meta_left = zone_spread.advance_spread(
             observed, metaservers, layout.meta_zones, pool, frozen=frozen
         )
-    return replace(layout, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (left, meta_left))))
+    return replace(layout, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (*left, meta_left))))
 
 
 def _initial_etcd_nodes(settings: ClusterSettings, nodes: Mapping[str, str]) -> dict[int, str]:

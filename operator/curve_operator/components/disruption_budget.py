@@ -12,7 +12,7 @@ Daemons on PVCs can move, but may find no other node. They share the budget and 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
@@ -43,7 +43,7 @@ class Budget(NamedTuple):
 
 
 class _Domain(NamedTuple):
-    """A failure domain: daemons of one component that never hold two replicas of the same data.
+    """A failure domain: daemons of one pool, or of etcd, that never hold two replicas of the same data.
 
     `node` is "" if unknown, and `part` is the zone or the etcd member's name.
     """
@@ -54,7 +54,7 @@ class _Domain(NamedTuple):
 
 @dataclass(frozen=True)
 class _Availability:
-    """Which daemons of one component (chunkservers, metaservers or etcd) are down, by failure domain.
+    """Which daemons of one pool, or of etcd, are down, by failure domain.
 
     Attributes:
         domains: The failure domain of each daemon.
@@ -90,10 +90,12 @@ def plan_budget(context: PlanContext, plan: Plan) -> None:
 def compute_budget(context: PlanContext) -> Budget:
     """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
     known = match_daemon_ids(context.observed)
-    components = [
-        _etcd(context) if component == "etcd" else _replicas(context, component, known)
-        for component in pinned_components(context.settings)
-    ]
+    components: list[_Availability] = []
+    for name in pinned_components(context.settings):
+        if name == "etcd":
+            components.append(_etcd(context))
+        else:
+            components += _replicas(context, name, known)
     # Daemons that are down and hold no replicas can always be evicted.
     exempt = {
         name for component in components for name in component.down if component.domains[name] not in component.degraded
@@ -124,18 +126,40 @@ def _etcd(context: PlanContext) -> _Availability:
     return _Availability(domains, down, frozenset(domains[name] for name in down), whole)
 
 
-def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonIds]) -> _Availability:
-    """Return the availability of the chunkservers or metaservers.
+def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonIds]) -> list[_Availability]:
+    """Return the availability of each pool of chunkservers or metaservers. Pools choose their zones separately."""
+    daemons = context.observed.existing(component)
+    views = [view for view in context.observed.mds.chunkservers if view.meta == (component == "metaserver")]
+    return [
+        _pool(
+            context,
+            [each for each in daemons if each.pool == pool],
+            [view for view in views if view.pool == pool],
+            known,
+            _is_otherwise_healthy(context, component, pool),
+        )
+        for pool in {each.pool for each in daemons} | {view.pool for view in views}
+    ]
+
+
+def _pool(
+    context: PlanContext,
+    daemons: Sequence[ExistingDaemon],
+    views: Sequence[ChunkserverView],
+    known: Mapping[str, DaemonIds],
+    otherwise_healthy: bool,
+) -> _Availability:
+    """Return the availability of the daemons of one pool.
 
     Pods are checked too, because the MDS considers a daemon online for some seconds after its pod has gone.
     """
-    mds, daemons = context.observed.mds, context.observed.existing(component)
+    mds = context.observed.mds
     domains = {each.name: _Domain(each.node or _current_node(context, each.name), each.zone) for each in daemons}
     down = _down(context, domains)
     degraded = set() if mds.known else {domains[name] for name in down}
     owners = {n: each.name for each in daemons if (i := known.get(each.name)) for n in (i.id, *i.replaces)}
-    for view in mds.chunkservers:
-        if view.meta == (component == "metaserver") and view.copysets:
+    for view in views:
+        if view.copysets:
             candidates = (
                 [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
             )
@@ -143,7 +167,7 @@ def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonId
                 degraded |= {domains[name] for name in candidates} or {_Domain("", view.server)}
             else:
                 degraded |= {domains[name] for name in candidates if name in down}
-    return _Availability(domains, down, frozenset(degraded), _is_otherwise_healthy(context, component))
+    return _Availability(domains, down, frozenset(degraded), otherwise_healthy)
 
 
 def _current_node(context: PlanContext, daemon: str) -> str:
@@ -176,13 +200,13 @@ def _is_unavailable(view: ChunkserverView) -> bool:
     return not view.serving or view.state == "error"
 
 
-def _is_otherwise_healthy(context: PlanContext, component: str) -> bool:
-    """Return whether every unhealthy copyset can be explained by the daemons that are unavailable."""
+def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bool:
+    """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
     observed, meta = context.observed, component == "metaserver"
     if observed.mds.known:
-        lacking = sum(pool.copysets - pool.copysets_healthy for pool in observed.mds.pools if pool.meta == meta)
+        lacking = sum(each.copysets - each.copysets_healthy for each in observed.mds.pools if each.name == pool)
         return lacking <= sum(
-            view.copysets for view in observed.mds.chunkservers if view.meta == meta and _is_unavailable(view)
+            view.copysets for view in observed.mds.chunkservers if view.pool == pool and _is_unavailable(view)
         )
     if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):
         return True

@@ -15,6 +15,7 @@ from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIE
 from curve_operator.names import META_POOL, OBJECT_SERVER
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
+from curve_storage.pool_names import DEFAULT_POOL
 
 NAME = "metaserver"
 WIPE_OPTION = "--directory"
@@ -40,8 +41,9 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         reader.problems.append(
             "no nodes for metaservers: list them in spec.nodes or metaserver.nodes, or set metaserver.volumeClaimSets"
         )
-    replicas = given.pool.replicas or storage.pool.replicas
-    zones = given.pool.zones or (replicas if given.pool.replicas else storage.pool.zones or replicas)
+    default = storage.pools[DEFAULT_POOL]
+    replicas = given.pool.replicas or default.replicas
+    zones = given.pool.zones or (replicas if given.pool.replicas else default.zones or replicas)
     count = sum(each.count for each in claim_sets) or given.count or max(replicas, len(nodes))
     if claim_sets and (given.count or given.nodes or given.directory):
         reader.problems.append(
@@ -109,9 +111,7 @@ def _overlapping_disks(directory: str, disks: Iterable[str]) -> list[str]:
 
 
 def _replicas(settings: ClusterSettings, desired: MetaserverSettings) -> ReplicaServers:
-    return ReplicaServers(
-        settings, NAME, "MetaserverReady", desired.port, desired.http_port, META_POOL, desired.pods, REQUESTS
-    )
+    return ReplicaServers(settings, NAME, "MetaserverReady", desired.port, desired.http_port, desired.pods, REQUESTS)
 
 
 def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
@@ -143,7 +143,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         "MetaserversRemoved",
         layout.metaservers,
         layout.metaservers_removed,
-        create,
+        [create] if create else [],
         layout.missing_nodes,
         layout.crowding,
     )
@@ -163,7 +163,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         "MetaPoolReady",
         "add nodes, list them in spec.metaserver.nodes, or reduce the replicas or zones in spec.metaserver.pool",
     )
-    daemons.plan_pool(context, plan, layout.metaservers, pool, mds_serves=earlier["mds"].serves)
+    plan.conditions.append(daemons.plan_pool(context, plan, layout.metaservers, pool, mds_serves=earlier["mds"].serves))
     return progress
 
 

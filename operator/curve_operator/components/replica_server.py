@@ -1,4 +1,4 @@
-"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and a pool."""
+"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and pools."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, ready_since
+from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, parse_time, ready_since
 from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
@@ -26,7 +26,7 @@ CATCH_UP_DELAY = timedelta(seconds=15)
 In that time the MDS notices any copysets that the restart has left unhealthy.
 """
 REGISTRATION_TIMEOUT = timedelta(minutes=10)
-"""How long after a cluster's creation the operator waits for all disks to register with the MDS.
+"""How long the operator waits for all disks of a new pool to register with the MDS.
 
 After that it creates the pool without the missing disks, if the others suffice.
 """
@@ -39,7 +39,6 @@ class ReplicaServers:
 
     Attributes:
         condition: The type of the condition that reports their readiness.
-        pool: The name of their physical pool.
         resources: The default resource requests.
     """
 
@@ -48,7 +47,6 @@ class ReplicaServers:
     condition: str
     port: int
     http_port: int
-    pool: str
     pods: PodOptions
     resources: dict[str, Any]
     wipe_devices: bool = False
@@ -85,14 +83,14 @@ class ReplicaServers:
             "mds": self.settings.mds_addresses,
             "server": slot.reported_domain[1],
             "zone": slot.reported_domain[0],
-            "physical_pool": self.pool,
+            "pool": slot.disk.pool,
             "keyring": KEYRING,
             "log_level": self.settings.log_level,
         }
         if slot.disk.size:
-            config["pool"] = {"size": slot.disk.size}
+            config["chunk_files"] = {"size": slot.disk.size}
         elif slot.disk.percent:
-            config["pool"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_POOL_PERCENT)}%"}
+            config["chunk_files"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_POOL_PERCENT)}%"}
         if self.settings.tls:
             config["tls"] = TLS
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
@@ -100,6 +98,7 @@ class ReplicaServers:
     def workload(self, slot: Slot) -> Manifest:
         settings, role = self.settings, self.component
         labels = names.labels(settings.name, role)
+        pool_labels = {**labels, names.LABEL_POOL: slot.disk.pool}
         device = slot.disk.device
         serve = [f"curve-{role}", "--config", f"/etc/curve/{role}.yaml"]
         prepare = ["curve-operator", "disk", "prepare", "--cluster", settings.uid, "--mount", DATA_PATH]
@@ -121,8 +120,8 @@ class ReplicaServers:
             "replicas.yaml.j2",
             name=slot.name,
             role=role,
-            labels=labels,
-            pod_labels={**labels, names.LABEL_DAEMON: slot.name, **(_ON_CLAIM if slot.disk.claim else {})},
+            labels=pool_labels,
+            pod_labels={**pool_labels, names.LABEL_DAEMON: slot.name, **(_ON_CLAIM if slot.disk.claim else {})},
             pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(self.configuration(slot), 16)},
             selector={**labels, names.LABEL_DAEMON: slot.name},
             annotations={
@@ -157,8 +156,9 @@ class ReplicaServers:
             return self.pods, affinity
         if slot.zone != slot.name:
             return replace(self.pods, node_selector={**self.pods.node_selector, ZONE_LABEL: slot.zone}), affinity
-        # The daemon is its own zone, so any other one may hold a replica of the same data.
-        others = {"labelSelector": {"matchLabels": {**names.labels(self.settings.name, self.component), **_ON_CLAIM}}}
+        # The daemon is its own zone, so any other one in its pool may hold a replica of the same data.
+        labels = {**names.labels(self.settings.name, self.component), **_ON_CLAIM, names.LABEL_POOL: slot.disk.pool}
+        others = {"labelSelector": {"matchLabels": labels}}
         affinity["podAntiAffinity"] = {
             "requiredDuringSchedulingIgnoredDuringExecution": [{**others, "topologyKey": "kubernetes.io/hostname"}],
             "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -205,9 +205,11 @@ class ReplicaServers:
         """
         live: Any = context.workload(item.name)
         pod = live["spec"]["template"]["spec"]
-        pool = context.observed.configuration(item.name, self.component).get("pool")
-        size = pool.get("size", "") if isinstance(pool, dict) else ""
-        disk = DiskRequest(item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size)
+        files = context.observed.configuration(item.name, self.component).get("chunk_files")
+        size = files.get("size", "") if isinstance(files, dict) else ""
+        disk = DiskRequest(
+            item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size, pool=item.pool
+        )
         slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.target_zone)
         slot = _with_live_claim(context, slot)
         plan_objects(
@@ -239,46 +241,56 @@ class ReplicaServers:
 
     def plan_pool(
         self, context: PlanContext, plan: Plan, slots: Sequence[Slot], desired: PoolSpec, *, mds_serves: bool
-    ) -> None:
-        """Plan the creation of the pool once enough daemons have registered, and set the pool's condition."""
+    ) -> ConditionUpdate:
+        """Plan the creation of a pool once enough daemons have registered, and return its condition."""
         mds, pool = context.observed.mds, desired.pool
 
-        def set_condition(ok: bool | None, reason: str, text: str) -> None:
-            plan.conditions.append(ConditionUpdate(desired.condition, ok, reason, text))
+        def condition(ok: bool | None, reason: str, text: str) -> ConditionUpdate:
+            return ConditionUpdate(desired.condition, ok, reason, text)
 
         if not mds_serves or not mds.known:
-            set_condition(None, "NoMds", f"pool {pool.name}: {mds.error}")
             if mds_serves:
                 plan.wait_for(f"the MDS to respond: {mds.error}")
-            return
+            return condition(None, "NoMds", f"pool {pool.name}: {mds.error}")
         present = mds.pool(pool.name)
         if present is not None:
+            # The CRD's rules cannot see this if the pool was removed from the spec and added again.
+            if present.replicas != pool.replicas:
+                text = (
+                    f"pool {pool.name} exists with {present.replicas} replicas: remove it and its disks from spec, "
+                    "and add them again with that number"
+                )
+                return condition(False, "ReplicasDiffer", text)
             healthy = present.copysets_healthy == present.copysets
-            text = f"{present.copysets_healthy} of {present.copysets} copysets healthy"
-            set_condition(True, "Healthy" if healthy else "CopysetsDegraded", text)
-            return
+            text = f"pool {pool.name}: {present.copysets_healthy} of {present.copysets} copysets healthy"
+            return condition(True, "Healthy" if healthy else "CopysetsDegraded", text)
         views = {slot.name: context.observed.view_of(slot.name) for slot in slots}
         online = {name: view for name, view in views.items() if view is not None and view.online}
         missing = [slot.name for slot in slots if slot.name not in online]
         zones = {view.zone for view in online.values()}
         enough = len(online) >= pool.replicas and len(zones) >= pool.zones
         plural = f"{self.component}s"
-        if missing and not (enough and context.now - context.observed.created > REGISTRATION_TIMEOUT):
+        if missing and not (enough and context.now - _first_started(context, slots) > REGISTRATION_TIMEOUT):
             text = f"pool {pool.name}: {len(online)} of {len(slots)} {plural} registered; missing {missing[0]}"
             plan.wait_for(text)
-            set_condition(False, f"WaitingFor{plural.capitalize()}", text)
-            return
+            return condition(False, f"WaitingFor{plural.capitalize()}", text)
         if not enough:
             text = (
                 f"pool {pool.name} needs {pool.replicas} {plural} in {pool.zones} zones, but there are {len(online)} "
                 f"in {len(zones)}: {desired.hint}"
             )
             plan.wait_for(text)
-            set_condition(False, f"TooFew{plural.capitalize()}", text)
-            return
+            return condition(False, f"TooFew{plural.capitalize()}", text)
         why = f"{len(online)} {plural} in {len(zones)} zones are registered"
         plan.add(replace(pool, reason=why))
-        set_condition(False, "Creating", f"pool {pool.name} is being created")
+        return condition(False, "Creating", f"pool {pool.name} is being created")
+
+
+def _first_started(context: PlanContext, slots: Sequence[Slot]) -> datetime:
+    """Return when the first StatefulSet of these disks was created, or else when the cluster was."""
+    workloads = [each for slot in slots if (each := context.observed.get("StatefulSet", slot.name))]
+    times = [text for each in workloads if (text := each["metadata"].get("creationTimestamp"))]
+    return min(map(parse_time, times), default=context.observed.created)
 
 
 def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:

@@ -18,6 +18,7 @@ from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.placement import ExistingDaemon, Node
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.system.network import host_of
 
 Manifest = Mapping[str, Any]
@@ -61,7 +62,7 @@ class ChunkserverView:
     address: str
     server: str
     zone: str
-    physical_pool: str
+    pool: str
     online: bool
     # One of "normal", "error", "full" and "formatting".
     state: str
@@ -231,6 +232,7 @@ class ObservedCluster(ObservedResource):
                     annotations.get(names.ANNOTATION_ZONE, ""),
                     annotations.get(names.ANNOTATION_SERVER, ""),
                     annotations.get(names.ANNOTATION_TARGET_ZONE, ""),
+                    item["metadata"]["labels"].get(names.LABEL_POOL) or _default_pool(component),
                 )
             )
         return found
@@ -261,7 +263,13 @@ class ObservedCluster(ObservedResource):
             return []
         return [
             ExistingDaemon(
-                item["name"], item["node"], item["path"], *(item.get(k, "") for k in ("zone", "server", "targetZone"))
+                item["name"],
+                item["node"],
+                item["path"],
+                item.get("zone", ""),
+                item.get("server", ""),
+                item.get("targetZone", ""),
+                item.get("pool") or _default_pool(component),
             )
             for item in self.status.get("disks" if component == "chunkserver" else "metaservers") or []
         ]
@@ -376,6 +384,10 @@ class ObservedCluster(ObservedResource):
             else:
                 return ""
         return why
+
+
+def _default_pool(component: str) -> str:
+    return DEFAULT_POOL if component == "chunkserver" else names.META_POOL
 
 
 def parse_time(text: str) -> datetime:

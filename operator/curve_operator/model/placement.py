@@ -9,8 +9,9 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from curve_operator import names
-from curve_operator.api.cluster_spec import ChunkserverClaimSet, VolumeClaimSet
+from curve_operator.api.cluster_spec import ChunkserverClaimSet, Pool, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
+from curve_storage.pool_names import DEFAULT_POOL
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
 OS_LABEL = "kubernetes.io/os"
@@ -38,7 +39,7 @@ class Node:
 class Slot:
     """One disk and the chunkserver or metaserver that should run on it.
 
-    If a cluster has fewer nodes than its pool needs zones, the disks of one node are assigned to simulated zones.
+    If a pool has fewer nodes than it needs zones, the disks of one node are assigned to simulated zones.
 
     Attributes:
         node: The node with the disk, or "" if the disk is a PVC.
@@ -79,6 +80,7 @@ class ExistingDaemon:
     zone: str
     server: str = ""
     target_zone: str = ""
+    pool: str = DEFAULT_POOL
 
     @property
     def location(self) -> str:
@@ -102,10 +104,11 @@ class ClusterLayout:
         removed: Existing chunkservers that are no longer in the spec.
         etcd_nodes: The nodes of the initial etcd members.
         missing_nodes: Nodes that the spec lists but that do not exist.
-        own_zones: The real zone of each chunkserver node, if there are enough nodes.
+        own_zones: For each block pool, the real zone of each of its nodes, if it has enough nodes.
         meta_zones: The same for metaserver nodes.
         crowding: Metaservers that are being removed because their node has another one.
         etcd_candidates: The nodes on which etcd members should run.
+        problems: Changes of the spec that existing daemons cannot follow.
     """
 
     slots: tuple[Slot, ...]
@@ -115,11 +118,16 @@ class ClusterLayout:
     notes: tuple[str, ...]
     metaservers: tuple[Slot, ...] = ()
     metaservers_removed: tuple[ExistingDaemon, ...] = ()
-    own_zones: Mapping[str, str] = field(default_factory=dict)
+    own_zones: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     meta_zones: Mapping[str, str] = field(default_factory=dict)
     crowding: frozenset[str] = frozenset()
     spread: tuple[SpreadProgress, ...] = ()
     etcd_candidates: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+
+    def slots_in(self, pool: str) -> list[Slot]:
+        """Return the desired chunkservers of a pool."""
+        return [slot for slot in self.slots if slot.disk.pool == pool]
 
 
 def compute_layout(
@@ -140,29 +148,18 @@ def compute_layout(
     """
     known = {node.name: node for node in nodes}
     requests = _requests(settings, nodes, {item.node for item in existing})
-    desired = [(request, disk) for request in requests for disk in request.disks]
     missing = tuple(dict.fromkeys(request.node for request in requests if request.node not in known))
-    before = {item.name: item for item in existing}
-    needed = settings.storage.pool.zones or settings.storage.pool.replicas
-    zones, notes = zones_of(requests, known, needed)
-    domains = _failure_domains(remembered)
-    for node, on_node in _failure_domains(existing).items():
-        domains.setdefault(node, {}).update(on_node)
-    target_zones = {item.node: item.target_zone for item in (*remembered, *existing) if item.target_zone}
     slots: list[Slot] = []
-    position = 0
-    for request, disk in desired:
-        name = names.chunkserver_name(settings.name, request.node, disk.path)
-        if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
-            continue
-        on_node = domains.setdefault(request.node, {})
-        if name not in on_node:
-            on_node[name] = _new_failure_domain(request.node, zones.get(request.node, ""), position % needed, on_node)
-        position += 1
-        slot = Slot(name, request.node, disk, *on_node[name])
-        slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
+    own_zones: dict[str, dict[str, str]] = {}
+    notes: tuple[str, ...] = ()
+    for name, pool in settings.storage.pools.items():
+        placed, own_zones[name], remarks = _place_pool(
+            settings.name, pool, requests, known, existing, remembered, taken
+        )
+        slots += placed
+        notes += tuple(f"pool {name}: {text}" for text in remarks)
     slots += claim_slots(settings.name, settings.storage.claim_sets, names.claim_chunkserver_name)
-    kept = {slot.name for slot in slots}
+    kept = {slot.name: slot.disk.pool for slot in slots}
     removed = tuple(item for item in existing if item.name not in kept)
     if settings.nodes:
         candidates = [name for name in settings.nodes if name in known]
@@ -170,7 +167,6 @@ def compute_layout(
         candidates = list(dict.fromkeys(slot.node for slot in slots if slot.node))
     absent = tuple(name for name in settings.nodes if name not in known)
     members = _etcd_nodes(settings, candidates, etcd_now, known)
-    whole = {node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node}
     unknown = tuple(dict.fromkeys((*missing, *absent)))
     there = tuple(name for name in candidates if name in known)
     return ClusterLayout(
@@ -179,9 +175,55 @@ def compute_layout(
         members,
         unknown,
         notes,
-        own_zones={**zones, **target_zones, **whole},
+        own_zones=own_zones,
         etcd_candidates=there,
+        problems=tuple(
+            f"{item.location} cannot move from pool {item.pool} to pool {kept[item.name]}: revert the change. To move "
+            "a disk, remove it from spec, and add it again when it has been released and erased"
+            for item in existing
+            if kept.get(item.name, item.pool) != item.pool
+        ),
     )
+
+
+def _place_pool(
+    cluster: str,
+    pool: Pool,
+    requests: Sequence[NodeRequest],
+    known: Mapping[str, Node],
+    existing: Sequence[ExistingDaemon],
+    remembered: Sequence[ExistingDaemon],
+    taken: Container[tuple[str, str]],
+) -> tuple[list[Slot], dict[str, str], tuple[str, ...]]:
+    """Return the chunkservers of one pool on storage nodes, the real zones of those nodes, and notes for the status.
+
+    Only the pool's own disks count, so that a change to one pool never changes the zones of another.
+    """
+    requests = [request for request in requests if any(disk.pool == pool.name for disk in request.disks)]
+    desired = [(request, disk) for request in requests for disk in request.disks if disk.pool == pool.name]
+    before = {item.name for item in existing}
+    existing = [item for item in existing if item.pool == pool.name]
+    remembered = [item for item in remembered if item.pool == pool.name]
+    needed = pool.zones or pool.replicas
+    zones, notes = zones_of(requests, known, needed)
+    domains = _failure_domains(remembered)
+    for node, on_node in _failure_domains(existing).items():
+        domains.setdefault(node, {}).update(on_node)
+    target_zones = {item.node: item.target_zone for item in (*remembered, *existing) if item.target_zone}
+    slots: list[Slot] = []
+    position = 0
+    for request, disk in desired:
+        name = names.chunkserver_name(cluster, request.node, disk.path)
+        if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
+            continue
+        on_node = domains.setdefault(request.node, {})
+        if name not in on_node:
+            on_node[name] = _new_failure_domain(request.node, zones.get(request.node, ""), position % needed, on_node)
+        position += 1
+        slot = Slot(name, request.node, disk, *on_node[name])
+        slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
+    whole = {node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node}
+    return slots, {**zones, **target_zones, **whole}, notes
 
 
 def claim_slots(
@@ -194,7 +236,9 @@ def claim_slots(
     """
     slots = []
     for claim_set in claim_sets:
-        percent = claim_set.percentage if isinstance(claim_set, ChunkserverClaimSet) else 0
+        percent, pool = 0, names.META_POOL
+        if isinstance(claim_set, ChunkserverClaimSet):
+            percent, pool = claim_set.percentage, claim_set.pool or DEFAULT_POOL
         zones = list(dict.fromkeys(claim_set.zones or [""]))
         claim = {
             "accessModes": ["ReadWriteOnce"],
@@ -204,7 +248,7 @@ def claim_slots(
         for number in range(claim_set.count):
             index, position = divmod(number, len(zones))
             name = name_of(cluster, claim_set.name, zones[position], index)
-            disk = DiskRequest(names.data_claim(name), device=False, percent=percent, claim=claim)
+            disk = DiskRequest(names.data_claim(name), device=False, percent=percent, claim=claim, pool=pool)
             slots.append(Slot(name, "", disk, zones[position] or name, name))
     return slots
 

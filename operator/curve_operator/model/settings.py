@@ -9,6 +9,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
+from curve_storage.pool_names import DEFAULT_POOL
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,7 @@ class DiskRequest:
     percent: int = 0
     size: str = ""
     claim: dict[str, Any] | None = None
+    pool: str = DEFAULT_POOL
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ class StorageSettings:
 
     Attributes:
         node_selector: The labels of the nodes that get `disks`, or None if only the nodes in `requests` are used.
+        pools: The block pools by name. The default pool is always present, and comes first.
         enabled: False for a cluster without block storage.
     """
 
@@ -102,7 +105,7 @@ class StorageSettings:
     port: int
     http_port: int
     wipe_devices: bool
-    pool: Pool
+    pools: dict[str, Pool]
     pods: PodOptions
     enabled: bool = True
     claim_sets: tuple[VolumeClaimSet, ...] = ()

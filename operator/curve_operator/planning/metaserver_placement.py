@@ -1,4 +1,4 @@
-"""Place metaservers on the chunkservers' nodes, on the nodes that the spec lists, or on PVCs.
+"""Place metaservers on the default pool's nodes, on the nodes that the spec lists, or on PVCs.
 
 An existing metaserver stays where it is, unless there are too many, or it shares a node although there are enough
 nodes.
@@ -17,6 +17,7 @@ from curve_operator.model.daemon_ids import status_entries
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.placement import ClusterLayout, Node, Slot, claim_slots, zones_of
 from curve_operator.model.settings import ClusterSettings, DiskRequest, MetaserverSettings, NodeRequest
+from curve_storage.pool_names import DEFAULT_POOL
 
 
 class _Location(NamedTuple):
@@ -60,7 +61,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
             locations = [other for other in locations if other.node != location.node]
             continue
         name = names.metaserver_name(settings.name, location.node, path)
-        slots.append(Slot(name, location.node, DiskRequest(path, device=False), location.zone, location.server))
+        slots.append(Slot(name, location.node, _directory(path), location.zone, location.server))
     crowded = [node for node, count in sorted(Counter(slot.node for slot in slots).items()) if count > 1]
     notes = [f"several metaservers share node {node}: file systems may be lost with it" for node in crowded]
     kept = {slot.name for slot in slots}
@@ -75,13 +76,17 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     )
 
 
+def _directory(path: str) -> DiskRequest:
+    return DiskRequest(path, device=False, pool=names.META_POOL)
+
+
 def _chunkserver_locations(layout: ClusterLayout) -> list[_Location]:
-    own = layout.own_zones
+    own = layout.own_zones[DEFAULT_POOL]
     found = (
         _Location(slot.node, own[slot.node], slot.node)
         if slot.node in own
         else _Location(slot.node, slot.zone, slot.server)
-        for slot in layout.slots
+        for slot in layout.slots_in(DEFAULT_POOL)
     )
     return list(dict.fromkeys(found))
 
@@ -101,7 +106,7 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
 
     found = []
     for item in {item.name: item for item in (*remembered, *observed.existing("metaserver"))}.values():
-        slot = Slot(item.name, item.node, DiskRequest(item.path, device=False), item.zone, item.server or item.node)
+        slot = Slot(item.name, item.node, _directory(item.path), item.zone, item.server or item.node)
         found.append(
             replace(slot, target_zone=item.target_zone or joins.get(item.name, "")) if slot.has_simulated_zone else slot
         )

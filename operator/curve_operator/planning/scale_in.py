@@ -40,7 +40,7 @@ class DiskSet:
 
     Attributes:
         condition: The type of the condition that reports the removed disks.
-        pool: The desired pool, or None if the component is disabled.
+        pools: The desired pools.
         missing_nodes: Nodes that the spec lists but that do not exist.
         drain_immediately: Daemons that the operator itself replaces, so that no grace period applies.
     """
@@ -48,7 +48,7 @@ class DiskSet:
     condition: str
     slots: Sequence[Slot]
     removed: Sequence[ExistingDaemon]
-    pool: CreatePool | None
+    pools: Sequence[CreatePool]
     missing_nodes: Sequence[str] = ()
     drain_immediately: Container[str] = ()
 
@@ -107,7 +107,7 @@ class _ScaleInPlanner:
         claimed = {each for item in self._identities.values() for each in (item.id, *item.replaces)}
         self._unmatched = [item for item in self._views.values() if item.id not in claimed]
         self._own_drains = {item.name: self._recorded_drains(item.name) for item in _all(disks)}
-        self._shortage = self._find_shortage() if disks.removed else ""
+        self._shortages = {pool: self._find_shortage(pool) for pool in {item.pool for item in disks.removed}}
 
     def plan_staying(self) -> None:
         """Cancel the operator's drains of disks that are back in the spec, and drain disks that have been replaced."""
@@ -173,9 +173,9 @@ class _ScaleInPlanner:
             return False
         self._empty(item.name, view, f"{item.location} was removed from spec")
         text = f"daemon ID {view.id} is draining, {view.copysets} copysets are left"
-        stuck = bool(view.copysets and self._shortage)
+        stuck = bool(view.copysets and self._shortages[item.pool])
         if stuck:
-            text += f", but {self._shortage}"
+            text += f", but {self._shortages[item.pool]}"
         elif view.draining and not view.copysets:
             text += f" (if this persists: curve chunkserver retire {view.id})"
         self._plan.removal_messages[item.name] = text
@@ -207,8 +207,8 @@ class _ScaleInPlanner:
             used = {each.node for each in _all(self._disks)}
             if missing := [node for node in self._disks.missing_nodes if node not in used]:
                 return f"spec names the node {missing[0]}, which does not exist: correct that first"
-            if self._shortage:
-                return self._shortage
+            if self._shortages[item.pool]:
+                return self._shortages[item.pool]
         since = self._recorded.get(item.name, {}).get("removedAt")
         if item.name not in self._disks.drain_immediately and (
             not since or self._now - parse_time(since) < GRACE_PERIOD
@@ -219,21 +219,23 @@ class _ScaleInPlanner:
             )
         return ""
 
-    def _find_shortage(self) -> str:
-        """Return why the remaining disks cannot hold all replicas as safely as now, or "" if they can."""
-        desired, mds = self._disks.pool, self._observed.mds
-        pool = mds.pool(desired.name) if desired else None
-        hint = "add the disk back, or add other disks or nodes"
-        if desired is None or pool is None:
-            views = [self._views.get(self._identity(item.name).id) for item in self._disks.removed]
+    def _find_shortage(self, name: str) -> str:
+        """Return why a pool's remaining disks cannot hold all replicas as safely as now, or "" if they can."""
+        desired = next((each for each in self._disks.pools if each.name == name), None)
+        pool = self._observed.mds.pool(name)
+        if pool is None:
+            return ""
+        if desired is None:
             return (
-                "spec has no pool for the disk's copysets: add the disk back"
-                if any(v and v.copysets for v in views)
-                else ""
+                f"pool {name} is not in spec but still exists: add it back, or move its data elsewhere and run "
+                f"`curve pool delete {name}`"
             )
+        hint = "add the disk back, or add other disks or nodes"
+        slots = [slot for slot in self._disks.slots if slot.disk.pool == name]
+        members: list[Slot | ExistingDaemon] = [*slots, *(item for item in self._disks.removed if item.pool == name)]
         staying = [
             (slot.node or slot.name, view)
-            for slot in self._disks.slots
+            for slot in slots
             if (view := self._views.get(self._identity(slot.name).id)) and view.accepts_replicas
         ]
         capacity: Counter[str] = Counter()
@@ -247,7 +249,7 @@ class _ScaleInPlanner:
         # Count nodes too, because the disks of one node may be in several simulated zones. Daemons on PVCs share a
         # node only if they are in the same zone.
         nodes = len({node for node, _ in staying})
-        if nodes < min(pool.replicas, len({each.node for each in _all(self._disks) if self._identity(each.name).id})):
+        if nodes < min(pool.replicas, len({each.node for each in members if self._identity(each.name).id})):
             return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"
         shortage = space_shortage(capacity, pool, desired.zones)
         return shortage and f"the other disks have {shortage}: {hint}"

@@ -78,8 +78,10 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
     pool = mds.pool(desired.name)
     if mds.known and pool is None and not observed.status.get("metaPoolCreated" if desired.meta else "poolCreated"):
         return None
-    if (doubt := mds_untrusted_reason(observed)) or pool is None:
-        return SpreadProgress(WAITING, doubt or "the pool must be created first")
+    if doubt := mds_untrusted_reason(observed):
+        return SpreadProgress(WAITING, doubt)
+    if pool is None:
+        return None
     capacity: Counter[str] = Counter()
     for slot in after:
         if (view := observed.view_of(slot.name)) and view.accepts_replicas:

@@ -66,11 +66,11 @@ metadata_restoring:
   summary: The cluster's metadata is being restored.
   remedy: Follow the restore with `curve metadata status`, which says what it is waiting for.
 
-poolset_missing:
+pool_missing:
   <<: *pending
   link: volume
-  summary: The poolset of the StorageClass has no pool.
-  remedy: Correct the parameter `poolset`, or add disks to that poolset.
+  summary: The pool of the StorageClass does not exist.
+  remedy: Correct the parameter `pool`, or add that pool and its disks to the cluster.
 filesystem_missing:
   <<: *pending
   link: volume

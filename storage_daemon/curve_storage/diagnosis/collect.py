@@ -96,7 +96,7 @@ async def _read_topology(mds: MdsClient, state: ClusterState) -> None:
         _ask(state, "moves", mds.schedule.GetStatus(pb.Empty()), pb.ScheduleStatusReply()),
     )
     state.pools = [convert.pool(each) for each in pools.pools]
-    state.largest_volume = {each.name: each.largest_volume for each in pools.poolsets}
+    state.largest_volume = {each.name: each.largest_volume for each in pools.pools if each.kind == pb.POOL_KIND_BLOCK}
     state.disks = [convert.disk(each) for each in disks.chunkservers if each.admin != pb.ADMIN_STATE_RETIRED]
     state.moves = [convert.move(each) for each in schedule.operators]
 

@@ -73,7 +73,7 @@ def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
 
 
 def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: ReplicaSet) -> bool:
-    if (disk.kind, disk.physical_pool) != (source.kind, source.physical_pool) or disk in members:
+    if (disk.kind, disk.pool) != (source.kind, source.pool) or disk in members:
         return False
     zones = {member.zone for member in members}
     return disk.zone not in zones or replica_set.zones - len(zones) < len(replica_set.disks) - len(members)

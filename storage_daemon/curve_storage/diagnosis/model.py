@@ -57,7 +57,6 @@ class Pool(Struct, kw_only=True):
     id: int
     name: str
     kind: str = BLOCK
-    poolset: str = "default"
     replicas: int = 3
     capacity: int = 0
     allocated: int = 0
@@ -75,7 +74,7 @@ class Disk(Struct, kw_only=True):
     node: str
     zone: str = ""
     kind: str = BLOCK
-    physical_pool: str = ""
+    pool: str = ""
     address: str = ""
     path: str = ""
     state: str = "online"
@@ -130,7 +129,7 @@ class Volume(Struct, kw_only=True):
     namespace: str = ""
     claim: str = ""
     persistent_volume: str = ""
-    poolset: str = ""
+    pool: str = ""
     size: int = 0
     used: int | None = None
     allocated: int | None = None
@@ -222,7 +221,7 @@ class ClusterState(Struct, kw_only=True):
 
     Attributes:
         status: None if no MDS answered.
-        largest_volume: The size of the largest volume that can be created, by poolset.
+        largest_volume: The size of the largest volume that can be created, by pool.
         backups_time: When the backups were listed, which happens less often than the rest.
         kubernetes: None outside Kubernetes.
         unknown: The names of the other fields that could not be read, each with the reason.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -26,7 +26,6 @@ from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, Onl
 from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.units import format_size
 
-DEFAULT_POOLSET = "default"
 MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
 
@@ -82,7 +81,7 @@ class MdsContext:
     allocating: Counter[int] = field(default_factory=Counter)
     # Pools whose deletion is being committed.
     closing_pools: set[int] = field(default_factory=set)
-    # Bytes reserved by volume creations and expansions that are in progress, by poolset.
+    # Bytes reserved by volume creations and expansions that are in progress, by pool.
     reserved_bytes: dict[str, int] = field(default_factory=dict)
     # What a running restore is doing or waiting for. It is empty if there is no restore.
     restore_status: str = ""
@@ -192,17 +191,19 @@ class MdsContext:
         finally:
             self.allocating[pool] -= 1
 
-    def pools_of(self, poolset: str) -> list[PoolRecord]:
-        return [p for p in self.block_pools() if p.poolset == poolset]
+    def find_pool(self, name: str, kind: int = BLOCK) -> PoolRecord | None:
+        """Return the pool with this name and kind if new data may be placed in it."""
+        pool = self.tables.pool_named(name)
+        return pool if pool is not None and pool.kind == kind and self.is_open(pool) else None
 
-    def require_pools(self, poolset: str) -> list[PoolRecord]:
-        """Return the usable block pools of a poolset, or raise FailedPrecondition if it has none."""
-        pools = self.pools_of(poolset)
-        if not pools:
-            known = sorted({p.poolset for p in self.block_pools()})
-            hint = f"Poolsets with a pool: {', '.join(known)}" if known else "Create one first: curve pool create NAME"
-            raise FailedPrecondition(f"there is no pool in poolset {poolset!r}", where=poolset, todo=hint)
-        return pools
+    def require_pool(self, name: str) -> PoolRecord:
+        """Return the pool in which volumes that name it allocate segments, or raise FailedPrecondition."""
+        pool = self.find_pool(name)
+        if pool is None:
+            known = ", ".join(sorted(each.name for each in self.block_pools()))
+            hint = f"Create it, or use one of: {known}" if known else f"Create it first: curve pool create {name}"
+            raise FailedPrecondition(f"there is no pool {name!r} for volumes", where=f"pool {name}", todo=hint)
+        return pool
 
     def members_of_pool(self, pool: PoolRecord) -> list[int]:
         """Return the IDs of the chunkservers that hold copysets of the pool."""
@@ -219,31 +220,16 @@ class MdsContext:
         record = self.tables.chunkservers.get(chunkserver)
         return (record.capacity if record else 0), 0
 
-    def pool_capacity(self, pool: PoolRecord) -> int:
+    def pool_used(self, pool: PoolRecord) -> int:
+        """Return the used bytes of the pool's disks, after replication."""
+        return sum(self.disk_usage(member)[1] for member in self.members_of_pool(pool)) // pool.replicas
+
+    def pool_capacity(self, pool: PoolRecord, *, with_offline: bool = False) -> int:
         """Return the usable capacity of the pool in bytes, after replication."""
-        return self._usable(pool, self.members_of_pool(pool))
-
-    def space_of(self, pools: Iterable[PoolRecord], *, with_offline: bool = False) -> tuple[int, int]:
-        """Return the usable and the used bytes of these pools together, after replication.
-
-        Each disk counts once. A volume's data can go to any of the pools, so where pools share disks, the least
-        space-efficient one determines the result.
-        """
-        sharing: dict[str, list[PoolRecord]] = {}
-        for pool in pools:
-            sharing.setdefault(pool.physical_pool, []).append(pool)
-        usable = used = 0
-        for group in sharing.values():
-            members = sorted({member for pool in group for member in self.members_of_pool(pool)})
-            usable += min(self._usable(pool, members, with_offline) for pool in group)
-            used += sum(self.disk_usage(member)[1] for member in members) // max(pool.replicas for pool in group)
-        return usable, used
-
-    def _usable(self, pool: PoolRecord, members: Iterable[int], with_offline: bool = False) -> int:
         now = self.clock.monotonic()
         present: list[capacity.Disk] = []
         lost: list[capacity.Disk] = []
-        for member in members:
+        for member in self.members_of_pool(pool):
             record = self.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
@@ -262,33 +248,29 @@ class MdsContext:
             self._scatter_widths[chunkserver] = tables.versions[chunkserver], width
         return width
 
-    def provisioned_bytes(self, poolset: str) -> int:
-        """Return the bytes that are charged to the volumes of a poolset or reserved for requests in progress."""
-        return self.ledger.totals(poolset).charged + self.reserved_bytes.get(poolset, 0)
+    def provisioned_bytes(self, pool: str) -> int:
+        """Return the bytes that are charged to the volumes of a pool or reserved for requests in progress."""
+        return self.ledger.totals(pool).charged + self.reserved_bytes.get(pool, 0)
 
-    def unprovisioned_bytes(self, poolset: str, *, with_offline: bool = False) -> int:
+    def unprovisioned_bytes(self, pool: str, *, with_offline: bool = False) -> int:
         """Return the bytes that can still be provisioned if the trash gives way.
 
         Raises:
-            FailedPrecondition: The poolset has no pool.
+            FailedPrecondition: There is no such pool.
         """
         return capacity.unprovisioned_bytes(
-            capacity=self.installed_capacity(poolset) if with_offline else self.poolset_capacity(poolset),
-            provisioned=self.provisioned_bytes(poolset) - self.ledger.totals(poolset).reclaimable,
+            capacity=self.pool_capacity(self.require_pool(pool), with_offline=with_offline),
+            provisioned=self.provisioned_bytes(pool) - self.ledger.totals(pool).reclaimable,
             over_provisioning=self.config.over_provisioning,
         )
 
-    def poolset_capacity(self, poolset: str) -> int:
-        """Return the usable bytes of a poolset, or raise FailedPrecondition if it has no pool."""
-        return self.space_of(self.require_pools(poolset))[0]
-
-    def installed_capacity(self, poolset: str) -> int:
-        """Return the usable bytes of a poolset with its offline disks, which an outage does not reduce."""
-        return self.space_of(self.require_pools(poolset), with_offline=True)[0]
+    def installed_capacity(self, pool: str) -> int:
+        """Return the usable bytes of a pool with its offline disks, which an outage does not reduce."""
+        return self.pool_capacity(self.require_pool(pool), with_offline=True)
 
     @contextmanager
     def reserve_space(
-        self, poolset: str, size: int, tenant: str = "", *, inherited: int = 0, recovered: int = 0
+        self, pool: str, size: int, tenant: str = "", *, inherited: int = 0, recovered: int = 0
     ) -> Iterator[None]:
         """Reserve `size` bytes while a volume is being created or extended, so that they cannot be provisioned twice.
 
@@ -300,39 +282,39 @@ class MdsContext:
             recovered: The ID of a volume that must not be purged, because the space is for its recovery.
 
         Raises:
-            PoolsetFull: The bytes do not fit.
+            PoolFull: The bytes do not fit.
             Unavailable: That depends on deleted volumes which have not been measured yet.
-            FailedPrecondition: The poolset has no pool.
+            FailedPrecondition: There is no such pool.
         """
-        usable, factor = self.poolset_capacity(poolset), self.config.over_provisioning
-        provisioned, freed = self.provisioned_bytes(poolset) - inherited, 0
+        usable, factor = self.pool_capacity(self.require_pool(pool)), self.config.over_provisioning
+        provisioned, freed = self.provisioned_bytes(pool) - inherited, 0
         chosen: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
             # An estimate can be far too high, so it must not cause a purge or a final refusal.
-            if estimates := self.ledger.totals(poolset).estimates:
+            if estimates := self.ledger.totals(pool).estimates:
                 raise Unavailable(
                     f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "
                     "still being measured",
-                    where=f"poolset {poolset}",
+                    where=f"pool {pool}",
                     todo="Retry. If chunkservers are down, start them, or empty the trash: curve volume purge",
                 )
             chosen, freed = trash.choose_to_purge(
-                self.ledger, poolset, self.installed_capacity(poolset), missing,
+                self.ledger, pool, self.installed_capacity(pool), missing,
                 tenant=tenant, may_purge=lambda volumes: recovered not in volumes,
             )  # fmt: skip
         capacity.check_provisioning(
-            poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
-            protected=self.ledger.totals(poolset).reclaimable - freed,
+            pool=pool, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
+            protected=self.ledger.totals(pool).reclaimable - freed,
         )  # fmt: skip
         self.ledger.begin_early_purge(chosen)
-        self.reserved_bytes[poolset] = self.reserved_bytes.get(poolset, 0) + size - inherited
+        self.reserved_bytes[pool] = self.reserved_bytes.get(pool, 0) + size - inherited
         try:
             yield
         except BaseException:
             self.ledger.cancel_early_purge(chosen)
             raise
         finally:
-            self.reserved_bytes[poolset] -= size - inherited
+            self.reserved_bytes[pool] -= size - inherited
         self.early_purges.update(chosen)
 
     def purge_early(self, volumes: list[int]) -> None:

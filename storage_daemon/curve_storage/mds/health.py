@@ -151,7 +151,9 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
 
 def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
     if all(pool.kind != BLOCK for pool in context.tables.pools.values()):
-        yield HealthReason("no_pool", "there is no pool yet, so no volume can be created. Run: curve pool create NAME")
+        yield HealthReason(
+            "no_pool", "there is no pool yet, so no volume can be created. Run: curve pool create default"
+        )
     for pool in context.tables.pools.values():
         if pool.deleting:
             yield HealthReason(

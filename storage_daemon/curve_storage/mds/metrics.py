@@ -103,11 +103,11 @@ _KEY_FILESYSTEMS = scraped.gauge(
 _VOLUME_ENCRYPTED = scraped.gauge("curve_volume_encrypted", "1 for each volume that is encrypted", _VOLUME)
 
 _SNAPSHOTS = scraped.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
-_SNAPSHOT_BYTES = scraped.gauge("curve_mds_snapshot_bytes", "Bytes per replica that only snapshots hold", ("poolset",))
+_SNAPSHOT_BYTES = scraped.gauge("curve_mds_snapshot_bytes", "Bytes per replica that only snapshots hold", ("pool",))
 _CHARGED = scraped.gauge(
-    "curve_mds_charged_bytes", "Bytes per replica that are charged to volumes, including deleted ones", ("poolset",)
+    "curve_mds_charged_bytes", "Bytes per replica that are charged to volumes, including deleted ones", ("pool",)
 )
-_RECLAIMABLE = scraped.gauge("curve_mds_trash_bytes", "Bytes per replica that purging the trash frees", ("poolset",))
+_RECLAIMABLE = scraped.gauge("curve_mds_trash_bytes", "Bytes per replica that purging the trash frees", ("pool",))
 _CLONES = scraped.gauge(
     "curve_mds_dependent_volumes", "Volumes that depend on a snapshot, sharing or flattening", ("state",)
 )
@@ -210,9 +210,8 @@ def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
 
 def _sample_pools(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample]:
     for pool in context.tables.pools.values():
-        capacity, used = context.space_of([pool])
-        yield _POOL_CAPACITY.sample(capacity, pool.name)
-        yield _POOL_USED.sample(used, pool.name)
+        yield _POOL_CAPACITY.sample(context.pool_capacity(pool), pool.name)
+        yield _POOL_USED.sample(context.pool_used(pool), pool.name)
         yield _POOL_ALLOCATED.sample(context.tables.allocated_in(pool.id), pool.name)
     counts = health.count_copysets(context, survey)
     yield _COPYSETS.sample(counts.healthy, health.HEALTHY)
@@ -281,8 +280,8 @@ def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
     dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
     yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "sharing")
     yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")
-    for poolset in {pool.poolset for pool in context.block_pools()}:
-        yield _SNAPSHOT_BYTES.sample(context.ledger.totals(poolset).held, poolset)
-        yield _CHARGED.sample(context.ledger.totals(poolset).charged, poolset)
-        yield _RECLAIMABLE.sample(context.ledger.totals(poolset).reclaimable, poolset)
+    for pool in context.block_pools():
+        yield _SNAPSHOT_BYTES.sample(context.ledger.totals(pool.name).held, pool.name)
+        yield _CHARGED.sample(context.ledger.totals(pool.name).charged, pool.name)
+        yield _RECLAIMABLE.sample(context.ledger.totals(pool.name).reclaimable, pool.name)
     yield _CLEANUPS.sample(len(term.snapshot_cleaner.blocked))

@@ -105,7 +105,7 @@ class SchedulerLoop:
             return
         unsorted = find_suspect_copysets(tables, context.monitor, now)
         suspects = sort_by_urgency(tables, context.monitor, context.operations, unsorted, now)
-        # One incomplete copyset suffices to keep its physical pool from being balanced.
+        # One incomplete copyset suffices to keep its pool from being balanced.
         incomplete: dict[Place, CopysetKey] = {}
         for first in range(0, len(suspects), COPYSETS_PER_PART):
             yield

@@ -46,6 +46,7 @@ from curve_storage.playground.processes import (
     terminate,
     usage,
 )
+from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.programs import check_server_extra
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
@@ -53,11 +54,9 @@ from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB, format_size
 
-POOL = "default"
 POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
-META_POOL = "files"
 _OWN_NAME = re.compile(r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|volumehost|(chunk|meta)server[0-9]+")
 """The names that a playground creates in its directory, apart from its state and lock files."""
 
@@ -387,13 +386,11 @@ class Playground:
 
         await self._wait_until("the chunkservers to register", layout, deadline, registered)
         pools = await client.topology.ListPools(mds_pb2.Empty(), timeout=5.0)
-        if any(pool.name == POOL and pool.copysets_healthy for pool in pools.pools):
+        if any(pool.name == DEFAULT_POOL and pool.copysets_healthy for pool in pools.pools):
             return
 
         async def created() -> str | None:
-            request = mds_pb2.CreatePoolRequest(
-                name=POOL, physical_pool="default", replicas=min(3, count), zones=min(3, count)
-            )
+            request = mds_pb2.CreatePoolRequest(name=DEFAULT_POOL, replicas=min(3, count), zones=min(3, count))
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 
@@ -405,7 +402,7 @@ class Playground:
             if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
                 return f"{online} of {layout.state.metaservers} are online"
             request = mds_pb2.CreatePoolRequest(
-                name=META_POOL, copysets=layout.state.metaservers, kind=mds_pb2.POOL_KIND_META
+                name=DEFAULT_META_POOL, copysets=layout.state.metaservers, kind=mds_pb2.POOL_KIND_META
             )
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None

@@ -29,7 +29,7 @@ from curve_storage.errors import (
     FailedPrecondition,
     NotFound,
     PermissionDenied,
-    PoolsetFull,
+    PoolFull,
 )
 from curve_storage.fs.admin import lifecycle
 from curve_storage.playground.cluster import Playground, PlaygroundOptions
@@ -243,7 +243,7 @@ class _Demo:
         target = mds_pb2.CreateVolumeRequest(path=CLONE)
         try:
             await snapshots.Clone(snapshots_pb2.CloneRequest(source=self._snapshot, target=target))
-        except PoolsetFull as error:
+        except PoolFull as error:
             report.skipped(f"No clone: {error.what}")
             return
         report.done(f"Overwrote the volume, and cloned the snapshot to {CLONE} in {time.monotonic() - started:.2f} s")

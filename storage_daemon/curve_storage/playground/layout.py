@@ -279,10 +279,10 @@ class PlaygroundLayout:
         }
 
     def _chunkserver(self, n: int) -> dict[str, Any]:
-        pool = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
+        files = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
         if self.state.sparse:
-            pool["sparse"] = True
-        return {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "pool": pool}
+            files["sparse"] = True
+        return {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "chunk_files": files}
 
     def _metaserver(self, n: int) -> dict[str, Any]:
         return self._with_replicas(f"metaserver{n}", n, self.directory / f"metaserver{n}")

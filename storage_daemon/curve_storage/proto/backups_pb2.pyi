@@ -131,7 +131,7 @@ class Backup(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     VOLUME_PATH_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     SN_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
@@ -155,7 +155,7 @@ class Backup(_message.Message):
     volume_id: _builtins.int
     volume_path: _builtins.str
     owner: _builtins.str
-    poolset: _builtins.str
+    pool: _builtins.str
     size: _builtins.int
     """The size of the volume."""
     sn: _builtins.int
@@ -194,7 +194,7 @@ class Backup(_message.Message):
         volume_id: _builtins.int = ...,
         volume_path: _builtins.str = ...,
         owner: _builtins.str = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         size: _builtins.int = ...,
         sn: _builtins.int = ...,
         created_ms: _builtins.int = ...,
@@ -213,7 +213,7 @@ class Backup(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "poolset", b"poolset", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "pool", b"pool", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -483,7 +483,7 @@ class Target(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
@@ -493,8 +493,8 @@ class Target(_message.Message):
     """Missing directories are created."""
     size: _builtins.int
     """If 0, the size of the source."""
-    poolset: _builtins.str
-    """If empty, the default poolset."""
+    pool: _builtins.str
+    """If empty, the default pool."""
     owner: _builtins.str
     max_files: _builtins.int
     """0 means unlimited. If absent, the limit of the source."""
@@ -511,7 +511,7 @@ class Target(_message.Message):
         *,
         path: _builtins.str = ...,
         size: _builtins.int = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         owner: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         throttle: _mds_pb2.Throttle | None = ...,
@@ -520,7 +520,7 @@ class Target(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "_max_files", b"_max_files", "encrypted", b"encrypted", "max_files", b"max_files", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "_max_files", b"_max_files", "encrypted", b"encrypted", "labels", b"labels", "max_files", b"max_files", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "_max_files", b"_max_files", "encrypted", b"encrypted", "labels", b"labels", "max_files", b"max_files", "owner", b"owner", "path", b"path", "pool", b"pool", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
     _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%curve_storage/proto/filesystems.proto\x12\x14\x63urve.filesystems.v1\"@\n\tPartition\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07pool_id\x18\x02 \x01(\r\x12\x12\n\ncopyset_id\x18\x03 \x01(\r\"V\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x12\n\nmounted_ms\x18\x05 \x01(\x04\"\x94\x03\n\nFilesystem\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\x06status\x18\x03 \x01(\x0e\x32&.curve.filesystems.v1.FilesystemStatus\x12\r\n\x05store\x18\x04 \x01(\t\x12\x0e\n\x06prefix\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x33\n\npartitions\x18\x07 \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12+\n\x06mounts\x18\x08 \x03(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05nodes\x18\t \x03(\t\x12;\n\x12pending_partitions\x18\n \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12\x13\n\x0bstore_table\x18\r \x01(\x0c\x12\x11\n\tencrypted\x18\x0e \x01(\x08\x12\x12\n\nmaster_key\x18\x0f \x01(\t\x12\x17\n\x0fis_rotating_key\x18\x10 \x01(\x08\"\x80\x01\n\x0cStoreOptions\x12@\n\x07options\x18\x01 \x03(\x0b\x32/.curve.filesystems.v1.StoreOptions.OptionsEntry\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc8\x03\n\x06\x41\x63\x63\x65ss\x12\x34\n\nfilesystem\x18\x01 \x01(\x0b\x32 .curve.filesystems.v1.Filesystem\x12\x45\n\rstore_options\x18\x02 \x03(\x0b\x32..curve.filesystems.v1.Access.StoreOptionsEntry\x12\r\n\x05token\x18\x03 \x01(\x0c\x12\x14\n\x0ctoken_ttl_ms\x18\x04 \x01(\x04\x12P\n\x13\x61\x64\x64\x65\x64_store_options\x18\x08 \x03(\x0b\x32\x33.curve.filesystems.v1.Access.AddedStoreOptionsEntry\x12\x10\n\x08\x64\x61ta_key\x18\t \x01(\x0c\x12\x11\n\tkey_error\x18\n \x01(\t\x12\x12\n\nkey_record\x18\x0b \x01(\x0c\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\\\n\x16\x41\x64\x64\x65\x64StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".curve.filesystems.v1.StoreOptions:\x02\x38\x01\"\xfb\x01\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05store\x18\x02 \x01(\t\x12L\n\rstore_options\x18\x03 \x03(\x0b\x32\x35.curve.filesystems.v1.CreateRequest.StoreOptionsEntry\x12\x0f\n\x07poolset\x18\x04 \x01(\t\x12\x12\n\npartitions\x18\x05 \x01(\r\x12\x11\n\tencrypted\x18\x06 \x01(\x08\x12\x12\n\nkey_record\x18\x07 \x01(\x0c\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\".\n\x11PartitionsRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xbc\x01\n\x13StoreOptionsRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12R\n\rstore_options\x18\x02 \x03(\x0b\x32;.curve.filesystems.v1.StoreOptionsRequest.StoreOptionsEntry\x12\x10\n\x08location\x18\x03 \x01(\t\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"4\n\x11StoreTableRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x13\n\x0bstore_table\x18\x02 \x01(\x0c\"2\n\x10KeyRecordRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x12\n\nkey_record\x18\x02 \x01(\x0c\";\n\x0ePublishRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03\x61\x64\x64\x18\x02 \x03(\t\x12\x0e\n\x06remove\x18\x03 \x03(\t\"-\n\x0bNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08with_key\x18\x02 \x01(\x08\"\x17\n\tIdRequest\x12\n\n\x02id\x18\x01 \x01(\r\"\r\n\x0bListRequest\"B\n\tListReply\x12\x35\n\x0b\x66ilesystems\x18\x01 \x03(\x0b\x32 .curve.filesystems.v1.Filesystem\"W\n\x0cMountRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12*\n\x05mount\x18\x02 \x01(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05\x61gain\x18\x03 \x01(\x08\"\"\n\x0eReleaseRequest\x12\x10\n\x08mount_id\x18\x01 \x01(\x06\"\x07\n\x05\x45mpty*o\n\x10\x46ilesystemStatus\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_CREATING\x10\x00\x12\x1b\n\x17\x46ILESYSTEM_STATUS_READY\x10\x01\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_DELETING\x10\x02\x32\xbd\n\n\x0b\x46ilesystems\x12K\n\x06\x43reate\x12#.curve.filesystems.v1.CreateRequest\x1a\x1c.curve.filesystems.v1.Access\x12S\n\x0e\x46inishCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a .curve.filesystems.v1.Filesystem\x12N\n\x0e\x43\x61ncelCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12^\n\x11ReservePartitions\x12\'.curve.filesystems.v1.PartitionsRequest\x1a .curve.filesystems.v1.Filesystem\x12Z\n\x12\x41\x63tivatePartitions\x12\'.curve.filesystems.v1.PartitionsRequest\x1a\x1b.curve.filesystems.v1.Empty\x12I\n\x06\x44\x65lete\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12N\n\x0e\x46inishDeletion\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12Y\n\x0fSetStoreOptions\x12).curve.filesystems.v1.StoreOptionsRequest\x1a\x1b.curve.filesystems.v1.Empty\x12U\n\rSetStoreTable\x12\'.curve.filesystems.v1.StoreTableRequest\x1a\x1b.curve.filesystems.v1.Empty\x12W\n\x10\x43onfirmKeyRecord\x12&.curve.filesystems.v1.KeyRecordRequest\x1a\x1b.curve.filesystems.v1.Empty\x12J\n\x03Get\x12!.curve.filesystems.v1.NameRequest\x1a .curve.filesystems.v1.Filesystem\x12J\n\x04List\x12!.curve.filesystems.v1.ListRequest\x1a\x1f.curve.filesystems.v1.ListReply\x12M\n\nAdminister\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x07Publish\x12$.curve.filesystems.v1.PublishRequest\x1a .curve.filesystems.v1.Filesystem\x12M\n\tOpenMount\x12\".curve.filesystems.v1.MountRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x0cReleaseMount\x12$.curve.filesystems.v1.ReleaseRequest\x1a\x1b.curve.filesystems.v1.Emptyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%curve_storage/proto/filesystems.proto\x12\x14\x63urve.filesystems.v1\"@\n\tPartition\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07pool_id\x18\x02 \x01(\r\x12\x12\n\ncopyset_id\x18\x03 \x01(\r\"V\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x12\n\nmounted_ms\x18\x05 \x01(\x04\"\x94\x03\n\nFilesystem\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\x06status\x18\x03 \x01(\x0e\x32&.curve.filesystems.v1.FilesystemStatus\x12\r\n\x05store\x18\x04 \x01(\t\x12\x0e\n\x06prefix\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x33\n\npartitions\x18\x07 \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12+\n\x06mounts\x18\x08 \x03(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05nodes\x18\t \x03(\t\x12;\n\x12pending_partitions\x18\n \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12\x13\n\x0bstore_table\x18\r \x01(\x0c\x12\x11\n\tencrypted\x18\x0e \x01(\x08\x12\x12\n\nmaster_key\x18\x0f \x01(\t\x12\x17\n\x0fis_rotating_key\x18\x10 \x01(\x08\"\x80\x01\n\x0cStoreOptions\x12@\n\x07options\x18\x01 \x03(\x0b\x32/.curve.filesystems.v1.StoreOptions.OptionsEntry\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc8\x03\n\x06\x41\x63\x63\x65ss\x12\x34\n\nfilesystem\x18\x01 \x01(\x0b\x32 .curve.filesystems.v1.Filesystem\x12\x45\n\rstore_options\x18\x02 \x03(\x0b\x32..curve.filesystems.v1.Access.StoreOptionsEntry\x12\r\n\x05token\x18\x03 \x01(\x0c\x12\x14\n\x0ctoken_ttl_ms\x18\x04 \x01(\x04\x12P\n\x13\x61\x64\x64\x65\x64_store_options\x18\x08 \x03(\x0b\x32\x33.curve.filesystems.v1.Access.AddedStoreOptionsEntry\x12\x10\n\x08\x64\x61ta_key\x18\t \x01(\x0c\x12\x11\n\tkey_error\x18\n \x01(\t\x12\x12\n\nkey_record\x18\x0b \x01(\x0c\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\\\n\x16\x41\x64\x64\x65\x64StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".curve.filesystems.v1.StoreOptions:\x02\x38\x01\"\xf8\x01\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05store\x18\x02 \x01(\t\x12L\n\rstore_options\x18\x03 \x03(\x0b\x32\x35.curve.filesystems.v1.CreateRequest.StoreOptionsEntry\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x12\n\npartitions\x18\x05 \x01(\r\x12\x11\n\tencrypted\x18\x06 \x01(\x08\x12\x12\n\nkey_record\x18\x07 \x01(\x0c\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\".\n\x11PartitionsRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xbc\x01\n\x13StoreOptionsRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12R\n\rstore_options\x18\x02 \x03(\x0b\x32;.curve.filesystems.v1.StoreOptionsRequest.StoreOptionsEntry\x12\x10\n\x08location\x18\x03 \x01(\t\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"4\n\x11StoreTableRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x13\n\x0bstore_table\x18\x02 \x01(\x0c\"2\n\x10KeyRecordRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12\x12\n\nkey_record\x18\x02 \x01(\x0c\";\n\x0ePublishRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03\x61\x64\x64\x18\x02 \x03(\t\x12\x0e\n\x06remove\x18\x03 \x03(\t\"-\n\x0bNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08with_key\x18\x02 \x01(\x08\"\x17\n\tIdRequest\x12\n\n\x02id\x18\x01 \x01(\r\"\r\n\x0bListRequest\"B\n\tListReply\x12\x35\n\x0b\x66ilesystems\x18\x01 \x03(\x0b\x32 .curve.filesystems.v1.Filesystem\"W\n\x0cMountRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12*\n\x05mount\x18\x02 \x01(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05\x61gain\x18\x03 \x01(\x08\"\"\n\x0eReleaseRequest\x12\x10\n\x08mount_id\x18\x01 \x01(\x06\"\x07\n\x05\x45mpty*o\n\x10\x46ilesystemStatus\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_CREATING\x10\x00\x12\x1b\n\x17\x46ILESYSTEM_STATUS_READY\x10\x01\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_DELETING\x10\x02\x32\xbd\n\n\x0b\x46ilesystems\x12K\n\x06\x43reate\x12#.curve.filesystems.v1.CreateRequest\x1a\x1c.curve.filesystems.v1.Access\x12S\n\x0e\x46inishCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a .curve.filesystems.v1.Filesystem\x12N\n\x0e\x43\x61ncelCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12^\n\x11ReservePartitions\x12\'.curve.filesystems.v1.PartitionsRequest\x1a .curve.filesystems.v1.Filesystem\x12Z\n\x12\x41\x63tivatePartitions\x12\'.curve.filesystems.v1.PartitionsRequest\x1a\x1b.curve.filesystems.v1.Empty\x12I\n\x06\x44\x65lete\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12N\n\x0e\x46inishDeletion\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12Y\n\x0fSetStoreOptions\x12).curve.filesystems.v1.StoreOptionsRequest\x1a\x1b.curve.filesystems.v1.Empty\x12U\n\rSetStoreTable\x12\'.curve.filesystems.v1.StoreTableRequest\x1a\x1b.curve.filesystems.v1.Empty\x12W\n\x10\x43onfirmKeyRecord\x12&.curve.filesystems.v1.KeyRecordRequest\x1a\x1b.curve.filesystems.v1.Empty\x12J\n\x03Get\x12!.curve.filesystems.v1.NameRequest\x1a .curve.filesystems.v1.Filesystem\x12J\n\x04List\x12!.curve.filesystems.v1.ListRequest\x1a\x1f.curve.filesystems.v1.ListReply\x12M\n\nAdminister\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x07Publish\x12$.curve.filesystems.v1.PublishRequest\x1a .curve.filesystems.v1.Filesystem\x12M\n\tOpenMount\x12\".curve.filesystems.v1.MountRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x0cReleaseMount\x12$.curve.filesystems.v1.ReleaseRequest\x1a\x1b.curve.filesystems.v1.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,8 +41,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_options = b'8\001'
   _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._loaded_options = None
   _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_options = b'8\001'
-  _globals['_FILESYSTEMSTATUS']._serialized_start=2163
-  _globals['_FILESYSTEMSTATUS']._serialized_end=2274
+  _globals['_FILESYSTEMSTATUS']._serialized_start=2160
+  _globals['_FILESYSTEMSTATUS']._serialized_end=2271
   _globals['_PARTITION']._serialized_start=63
   _globals['_PARTITION']._serialized_end=127
   _globals['_MOUNT']._serialized_start=129
@@ -60,35 +60,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCESS_ADDEDSTOREOPTIONSENTRY']._serialized_start=1120
   _globals['_ACCESS_ADDEDSTOREOPTIONSENTRY']._serialized_end=1212
   _globals['_CREATEREQUEST']._serialized_start=1215
-  _globals['_CREATEREQUEST']._serialized_end=1466
+  _globals['_CREATEREQUEST']._serialized_end=1463
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_start=1067
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_end=1118
-  _globals['_PARTITIONSREQUEST']._serialized_start=1468
-  _globals['_PARTITIONSREQUEST']._serialized_end=1514
-  _globals['_STOREOPTIONSREQUEST']._serialized_start=1517
-  _globals['_STOREOPTIONSREQUEST']._serialized_end=1705
+  _globals['_PARTITIONSREQUEST']._serialized_start=1465
+  _globals['_PARTITIONSREQUEST']._serialized_end=1511
+  _globals['_STOREOPTIONSREQUEST']._serialized_start=1514
+  _globals['_STOREOPTIONSREQUEST']._serialized_end=1702
   _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_start=1067
   _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_end=1118
-  _globals['_STORETABLEREQUEST']._serialized_start=1707
-  _globals['_STORETABLEREQUEST']._serialized_end=1759
-  _globals['_KEYRECORDREQUEST']._serialized_start=1761
-  _globals['_KEYRECORDREQUEST']._serialized_end=1811
-  _globals['_PUBLISHREQUEST']._serialized_start=1813
-  _globals['_PUBLISHREQUEST']._serialized_end=1872
-  _globals['_NAMEREQUEST']._serialized_start=1874
-  _globals['_NAMEREQUEST']._serialized_end=1919
-  _globals['_IDREQUEST']._serialized_start=1921
-  _globals['_IDREQUEST']._serialized_end=1944
-  _globals['_LISTREQUEST']._serialized_start=1946
-  _globals['_LISTREQUEST']._serialized_end=1959
-  _globals['_LISTREPLY']._serialized_start=1961
-  _globals['_LISTREPLY']._serialized_end=2027
-  _globals['_MOUNTREQUEST']._serialized_start=2029
-  _globals['_MOUNTREQUEST']._serialized_end=2116
-  _globals['_RELEASEREQUEST']._serialized_start=2118
-  _globals['_RELEASEREQUEST']._serialized_end=2152
-  _globals['_EMPTY']._serialized_start=2154
-  _globals['_EMPTY']._serialized_end=2161
-  _globals['_FILESYSTEMS']._serialized_start=2277
-  _globals['_FILESYSTEMS']._serialized_end=3618
+  _globals['_STORETABLEREQUEST']._serialized_start=1704
+  _globals['_STORETABLEREQUEST']._serialized_end=1756
+  _globals['_KEYRECORDREQUEST']._serialized_start=1758
+  _globals['_KEYRECORDREQUEST']._serialized_end=1808
+  _globals['_PUBLISHREQUEST']._serialized_start=1810
+  _globals['_PUBLISHREQUEST']._serialized_end=1869
+  _globals['_NAMEREQUEST']._serialized_start=1871
+  _globals['_NAMEREQUEST']._serialized_end=1916
+  _globals['_IDREQUEST']._serialized_start=1918
+  _globals['_IDREQUEST']._serialized_end=1941
+  _globals['_LISTREQUEST']._serialized_start=1943
+  _globals['_LISTREQUEST']._serialized_end=1956
+  _globals['_LISTREPLY']._serialized_start=1958
+  _globals['_LISTREPLY']._serialized_end=2024
+  _globals['_MOUNTREQUEST']._serialized_start=2026
+  _globals['_MOUNTREQUEST']._serialized_end=2113
+  _globals['_RELEASEREQUEST']._serialized_start=2115
+  _globals['_RELEASEREQUEST']._serialized_end=2149
+  _globals['_EMPTY']._serialized_start=2151
+  _globals['_EMPTY']._serialized_end=2158
+  _globals['_FILESYSTEMS']._serialized_start=2274
+  _globals['_FILESYSTEMS']._serialized_end=3615
 # @@protoc_insertion_point(module_scope)

@@ -328,15 +328,15 @@ class CreateRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     STORE_OPTIONS_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     KEY_RECORD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store: _builtins.str
     """If empty, the MDS setting `file_store`."""
-    poolset: _builtins.str
-    """The poolset of the metaservers. If empty, the default poolset."""
+    pool: _builtins.str
+    """The pool of the metaservers. If empty, the default pool."""
     partitions: _builtins.int
     """The number of metadata partitions. If 0, one."""
     encrypted: _builtins.bool
@@ -350,14 +350,14 @@ class CreateRequest(_message.Message):
         name: _builtins.str = ...,
         store: _builtins.str = ...,
         store_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         partitions: _builtins.int = ...,
         encrypted: _builtins.bool = ...,
         key_record: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "key_record", b"key_record", "name", b"name", "partitions", b"partitions", "poolset", b"poolset", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "key_record", b"key_record", "name", b"name", "partitions", b"partitions", "pool", b"pool", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

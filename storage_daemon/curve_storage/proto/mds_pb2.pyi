@@ -97,7 +97,7 @@ class _DiskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DiskState.V
     """Serving, but still preallocating chunk files."""
 
 class DiskState(_DiskState, metaclass=_DiskStateEnumTypeWrapper):
-    """---- Topology: poolset → physical pool → zone → server → chunkserver; a logical pool owns copysets"""
+    """---- Topology: pool → zone → server → chunkserver; a pool owns copysets"""
 
 DISK_STATE_NORMAL: DiskState.ValueType  # 0
 DISK_STATE_ERROR: DiskState.ValueType  # 1
@@ -241,7 +241,7 @@ class Volume(_message.Message):
     CREATED_MS_FIELD_NUMBER: _builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: _builtins.int
     CHUNK_SIZE_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     ALLOCATED_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
@@ -275,7 +275,7 @@ class Volume(_message.Message):
     created_ms: _builtins.int
     segment_size: _builtins.int
     chunk_size: _builtins.int
-    poolset: _builtins.str
+    pool: _builtins.str
     allocated: _builtins.int
     """The size of its allocated segments, without replication."""
     original_path: _builtins.str
@@ -328,7 +328,7 @@ class Volume(_message.Message):
         created_ms: _builtins.int = ...,
         segment_size: _builtins.int = ...,
         chunk_size: _builtins.int = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         allocated: _builtins.int = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         throttle: Global___Throttle | None = ...,
@@ -350,7 +350,7 @@ class Volume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -407,7 +407,7 @@ class VolumeSpace(_message.Message):
     held_limit: _builtins.int
     """The value of `held` from which no further snapshot can be taken."""
     charged: _builtins.int
-    """What it takes from the capacity of its poolset."""
+    """What it takes from the capacity of its pool."""
     measured: _builtins.bool
     """False until this MDS has measured the volume. The other fields are then not set."""
     def __init__(
@@ -546,7 +546,7 @@ class CreateVolumeRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     CREATE_PARENTS_FIELD_NUMBER: _builtins.int
@@ -554,8 +554,8 @@ class CreateVolumeRequest(_message.Message):
     path: _builtins.str
     size: _builtins.int
     owner: _builtins.str
-    poolset: _builtins.str
-    """If empty, the default poolset."""
+    pool: _builtins.str
+    """If empty, the default pool."""
     create_parents: _builtins.bool
     encrypted: _builtins.bool
     """If absent, a clone is like its source, and any other volume is not encrypted."""
@@ -569,7 +569,7 @@ class CreateVolumeRequest(_message.Message):
         path: _builtins.str = ...,
         size: _builtins.int = ...,
         owner: _builtins.str = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         throttle: Global___Throttle | None = ...,
         create_parents: _builtins.bool = ...,
@@ -577,7 +577,7 @@ class CreateVolumeRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "encrypted", b"encrypted", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "create_parents", b"create_parents", "encrypted", b"encrypted", "labels", b"labels", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "create_parents", b"create_parents", "encrypted", b"encrypted", "labels", b"labels", "owner", b"owner", "path", b"path", "pool", b"pool", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
     _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015
@@ -1214,7 +1214,6 @@ class Segment(_message.Message):
     offset: _builtins.int
     """The offset in the volume."""
     pool_id: _builtins.int
-    """Identifies the logical pool."""
     chunk_size: _builtins.int
     @_builtins.property
     def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Chunk]:
@@ -1338,7 +1337,7 @@ class ChunkServer(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     SERVER_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     ONLINE_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
@@ -1359,7 +1358,7 @@ class ChunkServer(_message.Message):
     """The host:port of its data port."""
     server: _builtins.str
     zone: _builtins.str
-    physical_pool: _builtins.str
+    pool: _builtins.str
     online: Global___OnlineState.ValueType
     disk: Global___DiskState.ValueType
     admin: Global___AdminState.ValueType
@@ -1383,7 +1382,7 @@ class ChunkServer(_message.Message):
         address: _builtins.str = ...,
         server: _builtins.str = ...,
         zone: _builtins.str = ...,
-        physical_pool: _builtins.str = ...,
+        pool: _builtins.str = ...,
         online: Global___OnlineState.ValueType = ...,
         disk: Global___DiskState.ValueType = ...,
         admin: Global___AdminState.ValueType = ...,
@@ -1401,7 +1400,7 @@ class ChunkServer(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "physical_pool", b"physical_pool", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "pool", b"pool", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1452,8 +1451,7 @@ class RegisterChunkServerRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     SERVER_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     DISK_TYPE_FIELD_NUMBER: _builtins.int
     DISK_PATH_FIELD_NUMBER: _builtins.int
     CAPACITY_FIELD_NUMBER: _builtins.int
@@ -1471,8 +1469,7 @@ class RegisterChunkServerRequest(_message.Message):
     server: _builtins.str
     """The name of the logical server (host)."""
     zone: _builtins.str
-    physical_pool: _builtins.str
-    poolset: _builtins.str
+    pool: _builtins.str
     disk_type: _builtins.str
     disk_path: _builtins.str
     capacity: _builtins.int
@@ -1495,8 +1492,7 @@ class RegisterChunkServerRequest(_message.Message):
         address: _builtins.str = ...,
         server: _builtins.str = ...,
         zone: _builtins.str = ...,
-        physical_pool: _builtins.str = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         disk_type: _builtins.str = ...,
         disk_path: _builtins.str = ...,
         capacity: _builtins.int = ...,
@@ -1509,7 +1505,7 @@ class RegisterChunkServerRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "physical_pool", b"physical_pool", "poolset", b"poolset", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "pool", b"pool", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1564,17 +1560,13 @@ class CreatePoolRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     COPYSETS_FIELD_NUMBER: _builtins.int
     SCATTER_WIDTH_FIELD_NUMBER: _builtins.int
     ZONES_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Identifies the logical pool."""
-    physical_pool: _builtins.str
-    poolset: _builtins.str
+    """The pool consists of the daemons that have registered with this name."""
     replicas: _builtins.int
     """0 means 3."""
     copysets: _builtins.int
@@ -1588,8 +1580,6 @@ class CreatePoolRequest(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
-        physical_pool: _builtins.str = ...,
-        poolset: _builtins.str = ...,
         replicas: _builtins.int = ...,
         copysets: _builtins.int = ...,
         scatter_width: _builtins.int = ...,
@@ -1598,7 +1588,7 @@ class CreatePoolRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copysets", b"copysets", "kind", b"kind", "name", b"name", "physical_pool", b"physical_pool", "poolset", b"poolset", "replicas", b"replicas", "scatter_width", b"scatter_width", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copysets", b"copysets", "kind", b"kind", "name", b"name", "replicas", b"replicas", "scatter_width", b"scatter_width", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1610,8 +1600,6 @@ class Pool(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     COPYSETS_FIELD_NUMBER: _builtins.int
     SCATTER_WIDTH_FIELD_NUMBER: _builtins.int
@@ -1620,11 +1608,13 @@ class Pool(_message.Message):
     USED_FIELD_NUMBER: _builtins.int
     COPYSETS_HEALTHY_FIELD_NUMBER: _builtins.int
     COPYSETS_CROWDED_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    LARGEST_VOLUME_FIELD_NUMBER: _builtins.int
+    OFFLINE_FIELD_NUMBER: _builtins.int
+    LEFT_WITH_OFFLINE_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
-    physical_pool: _builtins.str
-    poolset: _builtins.str
     replicas: _builtins.int
     copysets: _builtins.int
     scatter_width: _builtins.int
@@ -1636,14 +1626,22 @@ class Pool(_message.Message):
     copysets_healthy: _builtins.int
     copysets_crowded: _builtins.int
     """Copysets that span too few zones."""
+    left: _builtins.int
+    """The next four are 0 unless volumes can be created in the pool.
+    The bytes that can still be provisioned to volumes.
+    """
+    largest_volume: _builtins.int
+    """The largest size of a new volume, or 0 if none can be created."""
+    offline: _builtins.int
+    """The usable capacity that is missing because disks are offline."""
+    left_with_offline: _builtins.int
+    """What `left` is once those disks are back."""
     kind: Global___PoolKind.ValueType
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         name: _builtins.str = ...,
-        physical_pool: _builtins.str = ...,
-        poolset: _builtins.str = ...,
         replicas: _builtins.int = ...,
         copysets: _builtins.int = ...,
         scatter_width: _builtins.int = ...,
@@ -1652,11 +1650,15 @@ class Pool(_message.Message):
         used: _builtins.int = ...,
         copysets_healthy: _builtins.int = ...,
         copysets_crowded: _builtins.int = ...,
+        left: _builtins.int = ...,
+        largest_volume: _builtins.int = ...,
+        offline: _builtins.int = ...,
+        left_with_offline: _builtins.int = ...,
         kind: Global___PoolKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "name", b"name", "physical_pool", b"physical_pool", "poolset", b"poolset", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1683,59 +1685,20 @@ class PoolReply(_message.Message):
 Global___PoolReply: _TypeAlias = PoolReply  # noqa: Y015
 
 @_typing.final
-class Poolset(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    LEFT_FIELD_NUMBER: _builtins.int
-    LARGEST_VOLUME_FIELD_NUMBER: _builtins.int
-    OFFLINE_FIELD_NUMBER: _builtins.int
-    LEFT_WITH_OFFLINE_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    left: _builtins.int
-    """The bytes that can still be provisioned to volumes."""
-    largest_volume: _builtins.int
-    """The largest size of a new volume, or 0 if none can be created."""
-    offline: _builtins.int
-    """The usable capacity that is missing because disks are offline."""
-    left_with_offline: _builtins.int
-    """What `left` is once those disks are back."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        left: _builtins.int = ...,
-        largest_volume: _builtins.int = ...,
-        offline: _builtins.int = ...,
-        left_with_offline: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Poolset: _TypeAlias = Poolset  # noqa: Y015
-
-@_typing.final
 class ListPoolsReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOLS_FIELD_NUMBER: _builtins.int
-    POOLSETS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___Pool]: ...
-    @_builtins.property
-    def poolsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Poolset]: ...
     def __init__(
         self,
         *,
         pools: _abc.Iterable[Global___Pool] | None = ...,
-        poolsets: _abc.Iterable[Global___Poolset] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "poolsets", b"poolsets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1745,16 +1708,16 @@ Global___ListPoolsReply: _TypeAlias = ListPoolsReply  # noqa: Y015
 class ListChunkServersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
-    physical_pool: _builtins.str
+    POOL_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
     def __init__(
         self,
         *,
-        physical_pool: _builtins.str = ...,
+        pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["physical_pool", b"physical_pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1812,25 +1775,26 @@ class ServerInfo(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
-    PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
     CHUNKSERVERS_FIELD_NUMBER: _builtins.int
     ONLINE_FIELD_NUMBER: _builtins.int
     METASERVERS_FIELD_NUMBER: _builtins.int
     METASERVERS_ONLINE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     zone: _builtins.str
-    physical_pool: _builtins.str
     chunkservers: _builtins.int
     online: _builtins.int
     """Of the chunkservers."""
     metaservers: _builtins.int
     metaservers_online: _builtins.int
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         zone: _builtins.str = ...,
-        physical_pool: _builtins.str = ...,
+        pools: _abc.Iterable[_builtins.str] | None = ...,
         chunkservers: _builtins.int = ...,
         online: _builtins.int = ...,
         metaservers: _builtins.int = ...,
@@ -1838,7 +1802,7 @@ class ServerInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "name", b"name", "online", b"online", "physical_pool", b"physical_pool", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "name", b"name", "online", b"online", "pools", b"pools", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2856,7 +2820,7 @@ class HeldVolume(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     epoch: _builtins.int
     """The epoch that AttachVolume would return now."""
@@ -2864,7 +2828,7 @@ class HeldVolume(_message.Message):
     """Attached read-only, or opened for writing in this epoch. If not, any device on the node is stale."""
     by: _builtins.str
     """See AttachVolumeRequest.by."""
-    poolset: _builtins.str
+    pool: _builtins.str
     def __init__(
         self,
         *,
@@ -2872,11 +2836,11 @@ class HeldVolume(_message.Message):
         epoch: _builtins.int = ...,
         opened: _builtins.bool = ...,
         by: _builtins.str = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "epoch", b"epoch", "id", b"id", "opened", b"opened", "poolset", b"poolset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "epoch", b"epoch", "id", b"id", "opened", b"opened", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

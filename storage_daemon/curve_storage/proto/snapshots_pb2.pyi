@@ -51,7 +51,7 @@ class Snapshot(_message.Message):
     SN_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     VOLUME_PATH_FIELD_NUMBER: _builtins.int
-    POOLSET_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
@@ -69,7 +69,7 @@ class Snapshot(_message.Message):
     name: _builtins.str
     volume_path: _builtins.str
     """For a deleted volume, its path before the deletion."""
-    poolset: _builtins.str
+    pool: _builtins.str
     size: _builtins.int
     """The size of the volume when the snapshot was taken."""
     created_ms: _builtins.int
@@ -98,7 +98,7 @@ class Snapshot(_message.Message):
         sn: _builtins.int = ...,
         name: _builtins.str = ...,
         volume_path: _builtins.str = ...,
-        poolset: _builtins.str = ...,
+        pool: _builtins.str = ...,
         size: _builtins.int = ...,
         created_ms: _builtins.int = ...,
         group: _builtins.str = ...,
@@ -113,7 +113,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "poolset", b"poolset", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -458,7 +458,7 @@ class CloneRequest(_message.Message):
 
     @_builtins.property
     def target(self) -> _mds_pb2.CreateVolumeRequest:
-        """A size of 0 means that of the source. The poolset must be empty or that of the source."""
+        """A size of 0 means that of the source. The pool must be empty or that of the source."""
 
     def __init__(
         self,

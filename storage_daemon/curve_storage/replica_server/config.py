@@ -9,6 +9,7 @@ from pydantic import Field, field_validator
 
 from curve_storage.config import Address, ConfigModel, Size, TlsFiles
 from curve_storage.consensus.config import MAX_SEGMENT_SIZE
+from curve_storage.pool_names import DEFAULT_POOL, POOL_NAME_PATTERN
 from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 
@@ -47,8 +48,7 @@ class DaemonConfig(ConfigModel):
     mds: list[str] = Field(min_length=1)
     server: str = ""
     zone: str = "default"
-    physical_pool: str = "default"
-    poolset: str = "default"
+    pool: str = Field(default=DEFAULT_POOL, pattern=POOL_NAME_PATTERN)
     disk_type: str = "ssd"
     log: LogConfig = LogConfig()
     tls: TlsFiles | None = None

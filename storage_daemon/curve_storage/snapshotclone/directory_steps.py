@@ -269,7 +269,7 @@ async def check_target(context: TermContext, task: Task) -> None:
     target = task.target
     if target != TargetVolume(path=target.path, size=target.size, max_files=target.max_files):
         raise InvalidArgument(
-            "a quota directory has no poolset, owner, labels, rate limits or encryption of its own",
+            "a quota directory has no pool, owner, labels, rate limits or encryption of its own",
             where=target.path,
             todo="Leave them out",
         )

@@ -63,7 +63,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     volume_id: Number = 0
     volume_path: str = ""
     owner: str = ""
-    poolset: str = ""
+    pool: str = ""
     size: Number = 0
     sn: Number = 0
     created_ms: Annotated[int, Meta(ge=0, le=_MAX_CREATED_MS)] = 0

@@ -20,7 +20,7 @@ from curve_storage.errors import (
     Corruption,
     CurveError,
     NotFound,
-    PoolsetFull,
+    PoolFull,
     ResourceExhausted,
     Unavailable,
 )
@@ -79,7 +79,7 @@ async def create(run: TaskRun) -> None:
         path=target.path,
         size=max(target.size, task.source.size),
         owner=target.owner,
-        poolset=target.poolset,
+        pool=target.pool,
         labels=target.labels,
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
@@ -89,7 +89,7 @@ async def create(run: TaskRun) -> None:
         request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
         reply = await run.context.mds.restores.Begin(request)
     # Waiting would hide the error from the caller.
-    except PoolsetFull as error:
+    except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
 

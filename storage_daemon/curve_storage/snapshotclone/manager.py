@@ -251,7 +251,7 @@ class Manager:
             volume_id=volume.id,
             volume_path=snapshot.volume_path if snapshot else volume.path,
             owner=(snapshot or volume).owner,
-            poolset=(snapshot or volume).poolset,
+            pool=(snapshot or volume).pool,
             size=(snapshot or volume).size,
             sn=sn,
             created_ms=snapshot.created_ms if snapshot else 0,
@@ -261,7 +261,7 @@ class Manager:
         return header, volume.created_ms
 
     async def _create_volume(self, task: Task) -> Task:
-        """Start a task that creates a volume, and return once the MDS has accepted the volume's size and poolset."""
+        """Start a task that creates a volume, and return once the MDS has accepted the volume's size and pool."""
         task = replace(task, id=str(uuid.uuid4()), target=replace(task.target, path=task.target.path.rstrip("/")))
         target = task.target
         # The MDS ignores repeated leading slashes, with which a path would evade this check and the lock below.
@@ -348,7 +348,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
     """Return what must be equal for a request to count as a repetition."""
     source, target = task.source, task.target
     sn = 0 if task.temporary_snapshot else source.sn
-    settings = target.size, target.max_files, target.poolset, target.owner, task.encrypts_target
+    settings = target.size, target.max_files, target.pool, target.owner, task.encrypts_target
     return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant
 
 

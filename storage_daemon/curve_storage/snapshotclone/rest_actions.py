@@ -152,16 +152,16 @@ class _Request:
     async def _clone(self) -> Reply:
         self._check_task_limit()
         manager, user, lazy = self._manager, self._user, self._is_lazy()
-        path, poolset = self._require("Destination"), self._parameters.get("Poolset", "")
+        path, pool = self._require("Destination"), self._parameters.get("Poolset", "")
         await self._check_directory_owner(path)
         if not self._require("Source").startswith("/"):
-            target = TargetVolume(path=path, owner=user, poolset=poolset)
+            target = TargetVolume(path=path, owner=user, pool=pool)
             backup = await self._get_backup("Source")
             return {"UUID": (await manager.restore(backup.id, target, user=user, instant=lazy)).id}
         volume = await self._get_volume("Source")
         source = mds_pb2.VolumeRef(id=volume.id)
-        target = TargetVolume(path=path, owner=user, poolset=poolset or volume.poolset)
-        if not lazy or target.poolset != volume.poolset:
+        target = TargetVolume(path=path, owner=user, pool=pool or volume.pool)
+        if not lazy or target.pool != volume.pool:
             return {"UUID": (await manager.copy(source, 0, target, user=user)).id}
         return {"UUID": (await manager.clone(source, target, user=user)).id}
 
@@ -178,7 +178,7 @@ class _Request:
         target = TargetVolume(
             path=volume.path,
             size=max(volume.size, backup.size),
-            poolset=volume.poolset,
+            pool=volume.pool,
             owner=volume.owner,
             labels=dict(volume.labels),
             iops=volume.throttle.iops,

@@ -115,7 +115,7 @@ def _target(target: pb.Target) -> TargetVolume:
     return TargetVolume(
         path=target.path,
         size=target.size,
-        poolset=target.poolset,
+        pool=target.pool,
         owner=target.owner,
         labels=dict(target.labels),
         iops=target.throttle.iops,

@@ -49,7 +49,7 @@ class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str = ""
     size: int = 0
-    poolset: str = ""
+    pool: str = ""
     owner: str = ""
     labels: dict[str, str] = {}
     iops: int = 0

@@ -21,7 +21,7 @@ from curve_storage.errors import (
     Fenced,
     FullCopyRequired,
     NotFound,
-    PoolsetFull,
+    PoolFull,
     ResourceExhausted,
 )
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
@@ -70,14 +70,14 @@ async def create(run: TaskRun) -> None:
         path=_staged(task).path,
         size=max(target.size, task.source.size),
         owner=target.owner,
-        poolset=target.poolset,
+        pool=target.pool,
         encrypted=task.encrypts_target,
         create_parents=True,
     )
     try:
         volume = (await namespace.CreateVolume(request)).volume
     # Waiting would hide the error from the caller, and there is no progress to lose yet.
-    except PoolsetFull as error:
+    except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=volume.id)
 
@@ -229,7 +229,7 @@ async def clean_up(run: TaskRun) -> None:
 
 
 async def clone(run: TaskRun) -> None:
-    """Have the MDS clone a volume within its poolset, or turn the task into a full copy if the MDS asks for one."""
+    """Have the MDS clone a volume within its pool, or turn the task into a full copy if the MDS asks for one."""
     task = run.task
     request = snapshots_pb2.CloneRequest(
         source=snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=task.source.volume_id)),

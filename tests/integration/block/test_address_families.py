@@ -93,7 +93,7 @@ async def write_and_read_volume(hosts: list[str], directory: Path) -> None:
         name = f"cs{port}"
         (directory / name).mkdir()
         sizes = {
-            "pool": {"size": "2Gi", "sparse": True, "first_batch": 2, "ready": 2},
+            "chunk_files": {"size": "2Gi", "sparse": True, "first_batch": 2, "ready": 2},
             "log": {"segment_size": "9Mi", "max_size": "36Mi"},
         }
         place = {"data": str(directory / name), "server": name, "zone": name}

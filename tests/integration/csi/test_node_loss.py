@@ -158,7 +158,7 @@ class NodeLossHarness:
 
     async def volume(self, name: str) -> tuple[int, str]:
         backend = BlockBackend(self.cluster.mds, BLOCK)
-        made = await backend.create(backend.describe_new(name, GiB, poolset="", owner="", labels={}))
+        made = await backend.create(backend.describe_new(name, GiB, pool="", owner="", labels={}))
         await self.claim(name, BLOCK, handle := str(await backend.id_of(made)))
         return made.id, handle
 

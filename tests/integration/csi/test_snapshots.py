@@ -204,15 +204,15 @@ def test_changed_blocks_are_streamed_in_batches_from_an_offset(site: LocalInstal
         delta()
 
 
-def test_snapshot_is_copied_into_another_poolset(site: LocalInstallation, tmp_path: Path) -> None:
+def test_snapshot_is_copied_into_another_pool(site: LocalInstallation, tmp_path: Path) -> None:
     config = yaml.safe_load((site.layout.directory / "config" / "chunkserver1.yaml").read_text())
     address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
-    config.update(dict.fromkeys(("name", "server", "zone", "physical_pool", "poolset"), "other"))
+    config.update(dict.fromkeys(("name", "server", "zone", "pool"), "other"))
     config.update(data=str(tmp_path / "disk"), listen=address, advertise=address, http=http)
     (tmp_path / "disk").mkdir()
     (file := tmp_path / "other.yaml").write_text(yaml.safe_dump(config))
     site.start("other", sys.executable, "-m", "curve_storage.block.chunkserver.main", "--config", file)
-    pool = mds_pb2.CreatePoolRequest(name="other", physical_pool="other", poolset="other", replicas=1, copysets=1)
+    pool = mds_pb2.CreatePoolRequest(name="other", replicas=1, copysets=1)
 
     def create_pool() -> object:
         with suppress(CurveError):
@@ -221,7 +221,7 @@ def test_snapshot_is_copied_into_another_poolset(site: LocalInstallation, tmp_pa
     site.until("the pool is created", create_pool)
     take(site, "source")
     site.write("data", "second")
-    other = late_binding_class("other", {"poolset": "other"}, volumeBindingMode="Immediate")
+    other = late_binding_class("other", {"pool": "other"}, volumeBindingMode="Immediate")
     site.plane.apply(other, claim("copy", storage_class="other", snapshot="source"))
     assert site.read("copy") == "first"
     assert ".other." in site.get("pv", site.volume_of("copy"))["spec"]["csi"]["volumeHandle"]

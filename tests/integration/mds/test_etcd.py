@@ -109,7 +109,7 @@ async def test_mds_reports_corrupt_record_and_is_unready_until_it_is_restored(
 ) -> None:
     lonely = make_trio(etcd.endpoints, 1)
     prefix = lonely.prefix
-    entry = EntryRecord(id=16, parent=1, name="a", size=1 << 30, poolset="default")
+    entry = EntryRecord(id=16, parent=1, name="a", size=1 << 30, pool="default")
     client = EtcdClient(etcd.config(prefix))
     value = bytearray(encode(entry))
     value[-1] ^= 1

@@ -39,9 +39,9 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 MEMBERS = 3
 PREFIX = "rot/"
 RECORDS: list[EtcdRecord] = [
-    EntryRecord(id=16, parent=1, name="a", size=SEGMENT_SIZE, poolset="default"),
-    EntryRecord(id=17, parent=1, name="b", size=SEGMENT_SIZE, poolset="default"),
-    EntryRecord(id=18, parent=1, name="c", size=SEGMENT_SIZE, poolset="default"),
+    EntryRecord(id=16, parent=1, name="a", size=SEGMENT_SIZE, pool="default"),
+    EntryRecord(id=17, parent=1, name="b", size=SEGMENT_SIZE, pool="default"),
+    EntryRecord(id=18, parent=1, name="c", size=SEGMENT_SIZE, pool="default"),
     SegmentRecord(volume=16, index=0, pool=1, first_chunk=1, copysets=pack_ids([1] * (SEGMENT_SIZE // CHUNK_SIZE))),
     CounterRecord(name="entry", reserved=1000),
     ClusterRecord(cluster_id="c", segment_size=SEGMENT_SIZE, chunk_size=CHUNK_SIZE),

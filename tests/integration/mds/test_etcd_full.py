@@ -99,7 +99,7 @@ async def test_mds_serves_reads_while_etcd_is_full_and_recovers_when_space_is_fr
         await mds.close()
 
 
-async def test_fully_provisioned_poolset_rejects_volumes_until_one_is_deleted(client: Any, storage: Any) -> None:
+async def test_fully_provisioned_pool_rejects_volumes_until_one_is_deleted(client: Any, storage: Any) -> None:
     status = await client.admin.GetStatus(pb.Empty(), timeout=20)
     assert status.health == "healthy", status
     made = 0
@@ -109,7 +109,7 @@ async def test_fully_provisioned_poolset_rejects_volumes_until_one_is_deleted(cl
                 pb.CreateVolumeRequest(path=f"/v{made}", size=64 * GiB, owner="a"), timeout=20
             )
             made += 1
-    assert 0 < made < 200 and refused.value.code == "poolset_full", refused.value
+    assert 0 < made < 200 and refused.value.code == "pool_full", refused.value
     assert refused.value.todo
     volume = pb.VolumeRef(path="/v0")
     await client.namespace.DeleteVolume(pb.DeleteVolumeRequest(volume=volume, force=True), timeout=20)

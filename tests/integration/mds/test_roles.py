@@ -222,11 +222,11 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
 async def filesystems(clients: dict[str, MdsClient]) -> None:
     admin, a, b = (clients[name].filesystems for name in ("admin", "a", "b"))
     metaserver = pb.RegisterChunkServerRequest(
-        uuid="m", address="127.0.0.1:1", server="m", zone="m", physical_pool="m", capacity=GiB, kind=pb.POOL_KIND_META,
+        uuid="m", address="127.0.0.1:1", server="m", zone="m", capacity=GiB, kind=pb.POOL_KIND_META,
         level=LEVEL,
     )  # fmt: skip
     await clients["chunkserver"].topology.RegisterChunkServer(metaserver)
-    pool = pb.CreatePoolRequest(name="m", physical_pool="m", replicas=1, copysets=1, kind=pb.POOL_KIND_META)
+    pool = pb.CreatePoolRequest(name="fs_meta", replicas=1, copysets=1, kind=pb.POOL_KIND_META)
     await clients["admin"].topology.CreatePool(pool, timeout=1.5)
     made = await admin.Create(files.CreateRequest(name="f", store="s3://b", store_options={"secret_access_key": "s"}))
     await admin.FinishCreation(files.IdRequest(id=made.filesystem.id))

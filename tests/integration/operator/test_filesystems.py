@@ -7,7 +7,7 @@ import json
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from curve_csi.block import parameters
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.components import replica_server
@@ -28,15 +29,16 @@ from curve_operator.model.daemon_config import merge
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.planning import scale_in
+from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import node_certificate
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.errors import InUse, PermissionDenied, Unavailable
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
-from curve_storage.units import GiB
+from curve_storage.units import CHUNK_SIZE, GiB
 from tests.support.cluster_edits import FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.etcd_cluster import EtcdCluster
@@ -54,7 +56,7 @@ ON_ONE_DIRECTORY = pytest.mark.parametrize(
         {
             "directories": [{"path": "/d", "size": "512Mi"}],
             "nodes": [{"name": "n0"}],
-            "pool": {"replicas": 1, "copysets": 1},
+            "pools": [{"name": "default", "replicas": 1, "copysets": 1}],
         }
     ],
     indirect=True,
@@ -240,6 +242,93 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
     assert left.count(stays["name"]) == 2 and goes["name"] not in left
 
 
+@pytest.mark.slow
+@ON_ONE_DIRECTORY
+async def test_second_pool_keeps_its_data_apart_and_comes_and_goes_without_touching_the_first(
+    site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
+    blocks = {"default": b"fast" * 1024, "hdd": b"slow" * 1024}
+
+    def is_settled(disks: int, pools: int, status: Any) -> bool:
+        is_idle = status["health"] == "Healthy" and condition(status, "Progressing")["status"] == "False"
+        return is_idle and (len(status["disks"]), len(status["pools"])) == (disks, pools)
+
+    async def first_pool() -> tuple[list[str], list[Any]]:
+        pods = await site.kube.list("v1", "Pod", site.namespace, f"{names.LABEL_POOL}=default")
+        found = await mds.topology.ListCopysets(mds_pb2.ListCopysetsRequest(chunkserver_id=ssd["id"]))
+        return [pod["metadata"]["uid"] for pod in pods], [(each.pool_id, each.epoch) for each in found.copysets]
+
+    def stored_on(disk: Any) -> set[str]:
+        files = (site.pods.directory / f"{disk['name']}-0-data/store/copysets").rglob("*")
+        contents = [path.read_bytes() for path in files if path.is_file() and path.stat().st_size >= CHUNK_SIZE]
+        return {pool for pool, block in blocks.items() if any(block in each for each in contents)}
+
+    await site.over_provision()
+    (ssd,) = (await site.until(names.KIND, "files", partial(is_settled, 1, 2)))["disks"]
+    cluster = await site.cluster()
+    mds = cluster.mds
+    before = await first_pool()
+    assert all(before)
+
+    await set_hard_disks(site, 2)
+    status = await site.until(names.KIND, "files", partial(is_settled, 3, 3))
+    for pool, class_parameters in (("default", {}), ("hdd", {"pool": "hdd"})):
+        chosen = parameters.parse(class_parameters).pool
+        await mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=f"/{pool}", size=GiB, pool=chosen))
+        volume = await BlockVolume.open(cluster, path=f"/{pool}", timeout=60)
+        for chunk in range(4):
+            await volume.write(chunk * CHUNK_SIZE, blocks[pool])
+        await volume.close()
+    await site.until(names.KIND, "files", lambda status: all(map(stored_on, status["disks"])))
+    assert [stored_on(disk) for disk in status["disks"]] == [{"default"}, {"hdd"}, {"hdd"}]
+
+    await set_hard_disks(site, 1)
+    status = await site.until(names.KIND, "files", partial(is_settled, 2, 3))
+    assert [stored_on(disk) for disk in status["disks"]] == [{"default"}, {"hdd"}]
+
+    await set_hard_disks(site, 0)
+    await site.until(names.KIND, "files", lambda status: "curve pool delete hdd" in status["disks"][1]["message"])
+    deletion = mds_pb2.DeletePoolRequest(name="hdd")
+    with pytest.raises(InUse, match="/hdd"):
+        await mds.topology.DeletePool(deletion)
+    for pool, block in blocks.items():
+        volume = await BlockVolume.open(cluster, path=f"/{pool}", timeout=60)
+        assert [bytes(await volume.read(chunk * CHUNK_SIZE, len(block))) for chunk in range(4)] == [block] * 4
+        await volume.close()
+
+    await mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path="/hdd"), force=True))
+    log = site.pods.directory / f"{status['disks'][1]['name']}-0.log"
+    async with asyncio.timeout(120):
+        # The volume is removed in the background. The pool's replicas must then go too, although each is a leader.
+        while log.read_text().count("replica removed") < 2:
+            with suppress(InUse):
+                await mds.topology.DeletePool(deletion)
+            await asyncio.sleep(0.5)
+    await site.until(names.KIND, "files", partial(is_settled, 1, 2))
+    assert await first_pool() == before
+
+
+@pytest.mark.slow
+@ON_ONE_DIRECTORY
+async def test_file_system_waits_for_its_pool_and_stores_its_data_there(site: FilesystemHarness) -> None:
+    await site.over_provision()
+    await site.apply(FILESYSTEM, "shared", spec=merge(ON_VOLUME, {"objectServer": {"pool": "hdd"}}))
+    await site.until(FILESYSTEM, "shared", lambda status: "there is no pool 'hdd'" in json.dumps(status))
+    await set_hard_disks(site, 1)
+    await site.until(FILESYSTEM, "shared", ready)
+    request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=names.store_volume("shared")))
+    assert (await (await site.cluster()).mds.namespace.GetVolume(request)).volume.pool == "hdd"
+
+
+async def set_hard_disks(site: FilesystemHarness, count: int) -> None:
+    """Give the cluster of `ON_ONE_DIRECTORY` the pool `hdd` with this many disks, or remove that pool from its spec."""
+    pools = [{"name": "default", "replicas": 1, "copysets": 1}, {"name": "hdd", "replicas": 1, "copysets": 2}]
+    added = [{"path": f"/hdd{number}", "size": "512Mi", "pool": "hdd"} for number in range(count)]
+    storage = {"pools": pools if count else pools[:1], "directories": [{"path": "/d", "size": "512Mi"}, *added]}
+    await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": {"storage": storage}})
+
+
 DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
 FIRST_NODE = {"name": "n0", "directories": DISKS}
 
@@ -251,7 +340,7 @@ FIRST_NODE = {"name": "n0", "directories": DISKS}
         {
             "directories": DISKS[:1],
             "nodes": [FIRST_NODE],
-            "pool": {"copysets": 3},
+            "pools": [{"name": "default", "copysets": 3}],
         }
     ],
     indirect=True,

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
         ("bad", {"storage": {"directories": [{"path": "/d", "size": "1Gi", "percentage": 5}]}}, "not both"),
         ("bad", {"etcd": {"endpoints": ["a:1"], "volumeClaim": {}}}, "remove etcd.volumeClaim"),
         ("bad", {"metaserver": {"worker": {"config": {"http": "0.0.0.0:1"}}}}, "must not set http or mds"),
+        ("bad", {"storage": {"nodeSelector": {}, "pools": [{"name": "hdd"}]}}, "lacks the default pool"),
         ("a" * 31, {}, "at most 30 characters"),
     ],
 )
@@ -38,7 +39,7 @@ def test_invalid_cluster_is_rejected_with_actionable_message(
 def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) -> None:
     """Create the clusters, with a status that says whether their pools exist."""
     plane.apply(*(resource(name, spec) for name, spec in specs.items()))
-    made = {"poolCreated": pool, "metaPoolCreated": pool}
+    made = {"poolCreated": pool, "metaPoolCreated": pool, "pools": [{"name": "created"}] * pool}
     status = [json.loads(resource(name, spec)) | {"status": made} for name, spec in specs.items()]
     done = plane.kubectl("replace", "--subresource=status", "-f", "-", text="\n---\n".join(map(json.dumps, status)))
     assert done.returncode == 0, done.stderr
@@ -74,10 +75,24 @@ def with_endpoints(*endpoints: str) -> dict[str, Any]:
 
 
 def test_pool_and_etcd_settings_can_change_before_pool_is_created(kubernetes: ControlPlane) -> None:
-    smaller = {**BASE, "storage": {**BASE["storage"], "pool": {"replicas": 2, "zones": 2, "copysets": 8}}}
+    smaller = {
+        **BASE,
+        "storage": {**BASE["storage"], "pools": [{"name": "default", "replicas": 1, "zones": 1, "copysets": 8}]},
+    }
     before = {"early-pool": BASE, "early-etcd": with_endpoints("wrong:1")}
     healthy(kubernetes, before, pool=False)
     assert refusals(kubernetes, {"early-pool": smaller, "early-etcd": with_endpoints("right:1")}) == {}
+
+
+def test_settings_of_an_added_pool_can_change_until_it_is_created(kubernetes: ControlPlane) -> None:
+    def specs(replicas: int) -> dict[str, Any]:
+        return {
+            name: {"storage": {**BASE["storage"], "pools": [{"name": "default"}, {"name": name, "replicas": replicas}]}}
+            for name in ("created", "awaited")
+        }
+
+    healthy(kubernetes, specs(3))
+    assert list(refusals(kubernetes, specs(1))) == ["created"]
 
 
 def test_external_etcd_endpoints_may_change_only_if_one_is_kept(kubernetes: ControlPlane) -> None:

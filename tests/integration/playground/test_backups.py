@@ -352,7 +352,7 @@ async def test_client_follows_failover_pages_and_gets_clear_errors(site: Site, m
         ("/db@a", {"path": "/a/../b"}, errors.InvalidArgument),
         ("/db@a", {"size": 4096}, errors.OutOfRange),
         ("/db@a", {"size": 1000 * GiB}, errors.ResourceExhausted),
-        ("/db@a", {"poolset": "none"}, (errors.NotFound, errors.FailedPrecondition, errors.InvalidArgument)),
+        ("/db@a", {"pool": "none"}, (errors.NotFound, errors.FailedPrecondition, errors.InvalidArgument)),
         ("/db@a", {"labels": {"k": "v" * 100_000}}, errors.InvalidArgument),
     ):
         with pytest.raises(error):
@@ -432,13 +432,13 @@ async def test_restore_of_the_metadata_stops_a_task_without_touching_its_volume(
     assert "metadata was restored" in failed.error.what and failed.error.where in await site.volumes()
 
 
-async def test_copy_into_another_poolset_is_independent_of_its_source(site: Site, curve: Any) -> None:
+async def test_copy_into_another_pool_is_independent_of_its_source(site: Site, curve: Any) -> None:
     """This test comes last, because it leaves a pool without its chunkserver."""
     config = yaml.safe_load((site.layout.directory / "config/chunkserver1.yaml").read_text())
     address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
     (disk := site.store / "disk").mkdir()
     config |= {"listen": address, "advertise": address, "http": http, "data": str(disk)}
-    config |= dict.fromkeys(("name", "server", "zone", "physical_pool", "poolset"), "slow")
+    config |= dict.fromkeys(("name", "server", "zone", "pool"), "slow")
     (file := site.store / "slow.yaml").write_text(yaml.safe_dump(config))
     site.stack.callback(shutil.rmtree, disk)
     command = [sys.executable, "-m", DAEMON_MODULES["chunkserver"], "--config", file]
@@ -446,15 +446,15 @@ async def test_copy_into_another_poolset_is_independent_of_its_source(site: Site
 
     async def create_pool() -> Any:
         with suppress(errors.CurveError):
-            request = mds_pb2.CreatePoolRequest(name="slow", physical_pool="slow", replicas=1, copysets=1)
+            request = mds_pb2.CreatePoolRequest(name="slow", replicas=1, copysets=1)
             return (await site.mds.topology.CreatePool(request)) is not None
 
     await until(create_pool)
     content = await site.create("/db", image(0, 63))
     await site.run_daemon(store=None)
-    await asyncio.to_thread(curve, "volume", "clone", "/db", "/copy", "--poolset", "slow")
+    await asyncio.to_thread(curve, "volume", "clone", "/db", "/copy", "--pool", "slow")
     await site.mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=ref("/db"), force=True))
     await site.check("/copy", content)
-    assert (await site.volumes())["/copy"].poolset == "slow"
+    assert (await site.volumes())["/copy"].pool == "slow"
     with pytest.raises(errors.FailedPrecondition, match="no store"):
         await site.client.list_backups()

@@ -148,7 +148,7 @@ async def test_volume_survives_crashes_a_rotation_and_a_missing_key_and_nothing_
         subprocess.run(["sync", "--file-system", directory], check=True, timeout=60)
     listed = {each["path"]: each["master_key"] for each in await site.curve("volume", "list", "/csi")}
     assert listed == {"/csi/secret": "k1", "/csi/control": ""}
-    await site.curve("volume", "clone", "/csi/secret", "/copy", "--poolset", "default")
+    await site.curve("volume", "clone", "/csi/secret", "/copy", "--pool", "default")
     await site.curve("snapshot", "create", "/csi/secret@s")
 
     first = keyring.load(site.keys)

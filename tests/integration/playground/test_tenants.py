@@ -147,7 +147,7 @@ async def test_tenant_cannot_take_the_space_of_its_neighbour(
     cluster, data = Cluster(ClientConfig(mds=layout.mds_addresses), deadline=60.0), layout.chunkserver_data(1)
 
     async def unprovisioned() -> int:
-        return int((await cluster.mds.topology.ListPools(mds_pb2.Empty())).poolsets[0].left)
+        return int((await cluster.mds.topology.ListPools(mds_pb2.Empty())).pools[0].left)
 
     try:
         await cluster.mds.admin.RaiseFeatureLevel(mds_pb2.Empty())

@@ -145,7 +145,7 @@ class MixedVersionCluster:
             Daemon(root, "chunkserver", {
                 "name": f"cs{number}", "data": str(root / f"cs{number}"), "listen": (address := local()),
                 "advertise": address, "http": local(), "mds": addresses, "server": f"s{number}", "zone": f"z{number}",
-                "pool": {"size": "160Mi", "first_batch": 2, "ready": 2},
+                "chunk_files": {"size": "160Mi", "first_batch": 2, "ready": 2},
                 "log": {"segment_size": "9Mi", "max_size": "36Mi"}, **common,
             }) for number in (1, 2, 3)
         ]  # fmt: skip

@@ -37,8 +37,9 @@ class Administrator(ClientMachine):
     zeros. Volumes and snapshots are named as on the command line.
     """
 
-    def __init__(self, world: World, scenario: Callable[[Administrator], Awaitable[None]]) -> None:
+    def __init__(self, world: World, scenario: Callable[[Administrator], Awaitable[None]], copysets: int = 2) -> None:
         super().__init__(world, "administrator")
+        self._pool_copysets = copysets
         self._scenario = scenario
         self.outcome: list[Exception | None] = []
         self.nodes: list[ClientMachine] = []
@@ -55,7 +56,7 @@ class Administrator(ClientMachine):
             self.outcome.append(None)
 
     async def prepare(self) -> None:
-        pool = mds_pb2.CreatePoolRequest(name="pool", copysets=2)
+        pool = mds_pb2.CreatePoolRequest(name="default", copysets=self._pool_copysets)
         await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
 
     async def call(self, method: Any, request: Any) -> Any:
@@ -240,7 +241,11 @@ class Administrator(ClientMachine):
 
 
 def run_scenario(
-    scenario: Callable[[Administrator], Awaitable[None]], *, pool_files: int = 40, encrypted: bool = False
+    scenario: Callable[[Administrator], Awaitable[None]],
+    *,
+    pool_files: int = 40,
+    encrypted: bool = False,
+    copysets: int = 2,
 ) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
@@ -248,7 +253,7 @@ def run_scenario(
     if encrypted:
         world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
-    run_to_end(Administrator(world, scenario), simulated(world))
+    run_to_end(Administrator(world, scenario, copysets), simulated(world))
 
 
 def run_to_end(administrator: Administrator, patches: AbstractContextManager[None], *others: Process) -> None:

@@ -33,7 +33,7 @@ class Script(ClientMachine):
 
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
-        pool = pb.CreatePoolRequest(name="pool", replicas=self._replicas, copysets=self._copysets)
+        pool = pb.CreatePoolRequest(name="default", replicas=self._replicas, copysets=self._copysets)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         await retry_until_ready(
             lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=5)

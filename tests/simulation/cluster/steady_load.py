@@ -46,7 +46,7 @@ class Writer(ClientMachine):
     async def work(self, cluster: Cluster) -> None:
         mds, loop = cluster.mds, asyncio.get_running_loop()
         await asyncio.sleep(1)
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=COPYSETS, zones=3)
+        pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=COPYSETS, zones=3)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path=self._path, size=64 * GiB)
         await retry_until_ready(lambda: mds.namespace.CreateVolume(volume, timeout=5))

@@ -303,7 +303,7 @@ class Director(ClientMachine):
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
         rng = random.Random(self.world.rng.getrandbits(64))
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=0 if self.world.pool_grows else 3, zones=3)
+        pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=0 if self.world.pool_grows else 3, zones=3)
         await asyncio.sleep(1.0)
         await self.persist(lambda: mds.topology.CreatePool(pool, timeout=10))
         for volume in self.volumes:

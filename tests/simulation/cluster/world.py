@@ -293,7 +293,7 @@ class StorageMachine:
         files = self.world.pool_files + self._more_files
         config = model.ChunkServerConfig(
             data=Path("/unused"),
-            pool=model.PoolConfig(size=files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
+            chunk_files=model.ChunkFilesConfig(size=files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
             scrub=model.ScrubConfig(interval=self.scrub_interval, bandwidth=1 << 30),
             **self._settings,
         )
@@ -353,7 +353,7 @@ class StorageMachine:
         return self.serving and self.host.engine.log.stalled
 
     def enlarge(self, files: int) -> None:
-        """Enlarge the disk and `pool.size` by that many chunk files, and restart the chunkserver."""
+        """Enlarge the disk and `chunk_files.size` by that many chunk files, and restart the chunkserver."""
         self.world.note("-", f"{self.process.name} gets room for {files} more chunks")
         self.disk.capacity += files * FILE_SIZE
         self._more_files += files

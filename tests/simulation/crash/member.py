@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
@@ -113,7 +113,7 @@ class Member:
         data = SimPath(f"/{name}/data")
         data.mkdir(parents=True, exist_ok=True)
         self.pool = ChunkPool(
-            data / "pool", PoolConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
+            data / "pool", ChunkFilesConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
         )
         around = CopysetContext(self.pool, OpenFiles(6), self.io, self, self.failed, CopysetSource, CopysetSink)  # type: ignore[arg-type]
         self.copysets = BlockCopysets(data, around, trash_retention=300)

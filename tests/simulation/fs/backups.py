@@ -53,7 +53,7 @@ class FilesAdministrator(Administrator):
 
     async def prepare(self) -> None:
         if not self.files:
-            pool = mds_pb2.CreatePoolRequest(name="files", copysets=1, kind=mds_pb2.POOL_KIND_META)
+            pool = mds_pb2.CreatePoolRequest(name="fs_meta", copysets=1, kind=mds_pb2.POOL_KIND_META)
             await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
             await retry_until_ready(
                 lambda: lifecycle.create(

@@ -58,7 +58,7 @@ class ObjectServers:
 
     async def create(self, cluster: Cluster) -> None:
         """Create the pool and the volume, and start the object servers."""
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=2)
+        pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=2)
         await retry_until_ready(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: "x"})
         await retry_until_ready(lambda: cluster.mds.namespace.CreateVolume(volume, timeout=5))

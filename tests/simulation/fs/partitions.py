@@ -84,7 +84,7 @@ class _Owner(Administrator):
 
     async def work(self, cluster: Cluster) -> None:
         self.connection = cluster
-        pool = pb.CreatePoolRequest(name="files", replicas=3, zones=3, kind=pb.POOL_KIND_META)
+        pool = pb.CreatePoolRequest(name="fs_meta", replicas=3, zones=3, kind=pb.POOL_KIND_META)
         await self.persist(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
         await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store="/store", options={}, retention=KEEP))
         await self.create("claim0")

@@ -96,7 +96,7 @@ class Administrator(Director):
             self.nodes.clear()
 
     async def work(self, cluster: Cluster) -> None:
-        pool = pb.CreatePoolRequest(name="files", replicas=3, copysets=1, zones=3, kind=pb.POOL_KIND_META)
+        pool = pb.CreatePoolRequest(name="fs_meta", replicas=3, copysets=1, zones=3, kind=pb.POOL_KIND_META)
         await asyncio.sleep(1.0)
         await self.persist(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
         store = "/store"

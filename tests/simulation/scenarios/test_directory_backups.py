@@ -249,7 +249,7 @@ async def test_restore_that_cannot_succeed_is_refused_before_it_starts(admin: Fi
     await expect(OutOfRange, max_files=used.files - 1)
     await expect(AlreadyExists, path=f"{FILESYSTEM}/{CLAIM}")
     await expect(NotFound, path="unknown/restored")
-    await expect(InvalidArgument, poolset="fast")
+    await expect(InvalidArgument, pool="fast")
     for path in ("/volume", FILESYSTEM, f"{FILESYSTEM}/", f"{FILESYSTEM}/..", f"{FILESYSTEM}/{CLAIM}/inside"):
         await expect(InvalidArgument, path=path)
     admin.world.store.headroom = 1000

@@ -38,11 +38,11 @@ from tests.simulation.scenarios.test_metadata_restores import give_up, unreachab
 pytestmark = pytest.mark.timeout(600)
 
 
-def encrypted(scenario: Callable[[Administrator], Awaitable[None]]) -> Callable[[], None]:
+def encrypted(scenario: Callable[[Administrator], Awaitable[None]], copysets: int = 2) -> Callable[[], None]:
     """Turn a scenario into a test on a cluster with a keyring, in which `Administrator.create` encrypts."""
 
     def test() -> None:
-        run_scenario(scenario, encrypted=True)
+        run_scenario(scenario, encrypted=True, copysets=copysets)
 
     return test
 
@@ -225,15 +225,9 @@ async def create_apart_from_homes(admin: Administrator, path: str) -> tuple[int,
     return home.volume, home.copysets
 
 
-async def add_pool(admin: Administrator) -> None:
-    request = mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
-    await admin.call(admin.mds.topology.CreatePool, request)
-
-
 @pytest.mark.parametrize("case", ["new", "clone", "rotated", "rotated after the backup"])
 def test_volume_keeps_its_key_when_the_copysets_with_its_facts_are_given_up(case: str) -> None:
     async def scenario(admin: Administrator) -> None:
-        await add_pool(admin)
         backup = admin.back_up_metadata()
         volume, homes = await create_apart_from_homes(admin, "/v")
         if case == "clone":
@@ -251,16 +245,15 @@ def test_volume_keeps_its_key_when_the_copysets_with_its_facts_are_given_up(case
             reader = await admin.open(admin.tables.path(admin.tables.entries[volume]), read_only=True)
             assert await reader.read(0, 2 * BLOCK_SIZE) == b"a" * BLOCK_SIZE + b"b" * BLOCK_SIZE
 
-    run_scenario(scenario, encrypted=True)
+    run_scenario(scenario, encrypted=True, copysets=4)
 
 
-@encrypted
+@partial(encrypted, copysets=4)
 async def test_old_key_is_needed_while_a_copyset_with_data_is_down(admin: Administrator) -> None:
     async def needed() -> list[str]:
         await asyncio.sleep(15)
         return [each.key for each in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).keys if each.volumes]
 
-    await add_pool(admin)
     backup = admin.back_up_metadata()
     volume, homes = await create_apart_from_homes(admin, "/v")
     with unreachable(admin.tables.copysets_with_layers(volume)[0]):

@@ -45,7 +45,7 @@ class Writer(ClientMachine):
         self._count = 0
 
     async def work(self, cluster: Cluster) -> None:
-        mds, pool = cluster.mds, pb.CreatePoolRequest(name="pool", replicas=3, copysets=1)
+        mds, pool = cluster.mds, pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path="/v", size=GiB)
         await retry_until_ready(lambda: mds.namespace.CreateVolume(volume, timeout=5))

@@ -42,7 +42,7 @@ class Program(ClientMachine):
 
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=1, zones=3)
+        pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=1, zones=3)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         for path in ("/old", "/new"):
             await retry_until_ready(

@@ -203,9 +203,6 @@ def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_g
         await writer.close()
 
     async def scenario(admin: Administrator) -> None:
-        await admin.call(
-            admin.mds.topology.CreatePool, mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
-        )
         backup = admin.back_up_metadata()
         await admin.create("/v", "....")
         (home,) = admin.tables.homes.values()
@@ -238,15 +235,12 @@ def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_g
         await admin.restore_metadata(backup)
         await admin.expect({"/v": "ccc."})
 
-    run_scenario(scenario)
+    run_scenario(scenario, copysets=4)
 
 
 @pytest.mark.parametrize("rollback", [False, True])
 def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollback: bool) -> None:
     async def scenario(admin: Administrator) -> None:
-        await admin.call(
-            admin.mds.topology.CreatePool, mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
-        )
         backup = admin.back_up_metadata()
         await admin.create("/v", "....")
         ((first, second),) = (each.copysets for each in admin.tables.homes.values())
@@ -268,7 +262,7 @@ def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollb
         await admin.settle()
         assert await read_everything(admin) == {"/v": "bbb.", "/v@s": "aaa."}
 
-    run_scenario(scenario)
+    run_scenario(scenario, copysets=4)
 
 
 @pytest.mark.parametrize("new_leader", [False, True])

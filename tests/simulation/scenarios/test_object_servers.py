@@ -90,8 +90,8 @@ async def grows_while_the_pool_has_space(scenario: Scenario) -> None:
         return round(space.total / GiB), round(space.limit / GiB)
 
     assert await sizes() == (1, 3)
-    (poolset,) = (await mds.topology.ListPools(pb.Empty())).poolsets
-    await mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/other", size=poolset.largest_volume - GiB))
+    (pool,) = (await mds.topology.ListPools(pb.Empty())).pools
+    await mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/other", size=pool.largest_volume - GiB))
     assert await sizes() == (1, 2)
     with pytest.MonkeyPatch.context() as patch:
         # Filling the volume would take too long, so any use counts as a shortage.

@@ -160,7 +160,7 @@ def test_only_data_that_was_given_up_is_lost(
     seed: int, copysets: int, per_segment: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def create_pool(admin: Administrator) -> None:
-        pool = mds_pb2.CreatePoolRequest(name="pool", copysets=copysets)
+        pool = mds_pb2.CreatePoolRequest(name="default", copysets=copysets)
         await retry_until_ready(lambda: admin.mds.topology.CreatePool(pool, timeout=10))
 
     async def scenario(admin: Administrator) -> None:

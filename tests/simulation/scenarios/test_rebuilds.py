@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.block.chunkserver.copyset import change_index
@@ -12,7 +13,6 @@ from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted
 from curve_storage.mds import health
 from curve_storage.mds.view.model import ClusterView
-from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, KiB, MiB
 from tests.simulation.cluster.scripted import Script, drain, scripted
 from tests.simulation.cluster.world import StorageMachine
@@ -139,8 +139,12 @@ def test_writes_continue_when_the_only_spare_disk_is_too_small(drained: bool, re
 @pytest.mark.parametrize("lost", [False, True])
 def test_larger_than_average_copyset_does_not_fill_a_small_disk(lost: bool) -> None:
     with scripted(3) as script:
-        empty = pb.CreatePoolRequest(name="empty", replicas=3, copysets=5)
-        script.orders.append(lambda cluster: cluster.mds.topology.CreatePool(empty, timeout=10))
+        # The pool grows by five copysets, which stay empty.
+        context = script.world.term().context
+        object.__setattr__(context.config, "copysets_per_chunkserver", 6)
+        context.tables.put(replace(context.tables.pools[1], grows=True))
+        assert script.within(60, lambda: len(context.tables.copysets) == 6)
+        context.tables.put(replace(context.tables.pools[1], grows=False))
         assert script.goes_on(8)
         if lost:
             lose_a_follower(script)

@@ -55,7 +55,7 @@ def test_default_values_match_chart_schema() -> None:
         {"cluster": {"spec": {"storge": {}}}},
         {"cluster": {"spec": {"hostDataDir": "/a"}}},
         {"cluster": {"spec": {"storage": {"nodes": ["n0"]}}}},
-        {"cluster": {"spec": {"storage": {"pool": {"replicas": "three"}}}}},
+        {"cluster": {"spec": {"storage": {"pools": [{"name": "default", "replicas": "three"}]}}}},
         {"cluster": {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}},
         {"csi": {"kubeletDir": "relative"}},
         {"csi": {"keeper": {"updateStrategy": {"type": "RollingUpdate"}}}},

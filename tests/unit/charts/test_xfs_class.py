@@ -32,10 +32,10 @@ def test_xfs_class_is_added_unless_disabled_or_already_present(given: dict[str, 
 
 
 def test_xfs_class_copies_base_class_without_ext4_options() -> None:
-    parameters = {"fsType": "ext4", "mkfsOptions": "-O fast_commit", "poolset": "ssd"}
+    parameters = {"fsType": "ext4", "mkfsOptions": "-O fast_commit", "pool": "ssd"}
     fast = {"name": "fast", "default": True, "reclaimPolicy": "Retain", "mountOptions": ["data=journal"]}
     model, twin = classes(storageClasses=[{**fast, "parameters": parameters}])
-    assert model["parameters"] == parameters and twin["parameters"] == {FSTYPE: "xfs", "poolset": "ssd"}
+    assert model["parameters"] == parameters and twin["parameters"] == {FSTYPE: "xfs", "pool": "ssd"}
     assert (twin["metadata"]["name"], twin["reclaimPolicy"]) == ("fast-xfs", "Retain")
     assert "mountOptions" not in twin
     assert "storageclass.kubernetes.io/is-default-class" not in twin["metadata"]["annotations"]

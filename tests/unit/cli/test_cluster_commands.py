@@ -155,7 +155,7 @@ def test_metaservers_are_listed_and_counted_separately(site: Site) -> None:
     kinds = [line.split()[1] for line in site.curve("chunkserver list").splitlines()]
     assert kinds == ["KIND", *["chunkserver"] * 3, *["metaserver"] * 3]
     servers = site.curve("server list")
-    assert "server-1 zone-1 default 1 of 1 online -" in servers and "server-4 zone-1 default - 0 of 1 online" in servers
+    assert "server-1 zone-1 default 1 of 1 online -" in servers and "server-4 zone-1 fs_meta - 0 of 1 online" in servers
     assert "metaserver 5 is being drained" in site.curve("chunkserver drain 5")
 
 
@@ -191,8 +191,9 @@ def test_version_shows_the_client_even_without_a_cluster(site: Site) -> None:
 
 
 def test_pools_are_found_by_name_or_id(site: Site) -> None:
-    other = asyncio.run(site.cluster.term.topology.create_pool("other", copysets=2))
+    other = asyncio.run(site.cluster.add_pool("other", copysets=2))
     assert f"other {other.id} block" in site.curve("pool list")
+    assert [row["id"] for row in site.data("chunkserver list --pool other")] == [4, 5, 6]
     for text in ("other", other.id):
         assert [row["pool_id"] for row in site.data(f"copyset list --pool {text}")] == [other.id] * 2
     site.curve("scheduler rapid-leader --pool default")

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from curve_storage import errors
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.cli import connect
 from curve_storage.cli.commands import playground as commands
@@ -97,7 +97,7 @@ def test_playground_does_not_adopt_files_with_its_own_names(
 
 
 def test_smallest_pool_holds_one_volume(tmp_path: Path) -> None:
-    pool = ChunkPool(tmp_path / "pool", PoolConfig(size=commands.MIN_USEFUL_POOL_SIZE), lambda _error: None)
+    pool = ChunkPool(tmp_path / "pool", ChunkFilesConfig(size=commands.MIN_USEFUL_POOL_SIZE), lambda _error: None)
     assert pool.status().usable * CHUNK_SIZE >= GiB
     refused = CliRunner().invoke(commands.app, ["up", "--dir", str(tmp_path), "--pool-size", "1Gi"]).exception
     assert isinstance(refused, errors.InvalidArgument) and "1152Mi" in str(refused)

@@ -64,7 +64,7 @@ TABLE: dict[type[errors.CurveError], tuple[str, ...]] = {
     errors.AlreadyExists:      (FAILED,    FAILED, FAILED, FAILED, FAILED,  FAILED),
     errors.FailedPrecondition: (FAILED,    FAILED, ON,     FAILED, FAILED,  ON),
     OfflineResizeRequired:        (FAILED,    FAILED, UNUSED, FAILED, FAILED,  UNUSED),
-    errors.PoolsetFull:        (ELSEWHERE, ON,     NEVER,  ON,     ON,      ON),
+    errors.PoolFull:        (ELSEWHERE, ON,     NEVER,  ON,     ON,      ON),
     errors.SnapshotSpaceFull:  (ELSEWHERE, ON,     ON,     ON,     ON,      ON),
     errors.ResourceExhausted:  (ON,        ON,     ON,     ON,     ON,      ON),
     errors.Unavailable:        (ON,        ON,     ON,     ON,     ON,      ON),
@@ -88,7 +88,7 @@ def test_sidecars_interpret_each_error_as_intended(error: type[errors.CurveError
 
 def test_retryable_errors_are_not_final_for_sidecars() -> None:
     for error in errors.all_errors().values():
-        if error.retryable and error is not errors.PoolsetFull:
+        if error.retryable and error is not errors.PoolFull:
             assert set(conclusions(error)) == {ON}, error
 
 

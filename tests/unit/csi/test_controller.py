@@ -51,7 +51,7 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
         if found is None:
             found = mds.Volume(
                 id=len(self.volumes) + 1, path=request.path, size=request.size, owner=request.owner,
-                poolset=request.poolset or "default", epoch=1, labels=request.labels, throttle=request.throttle,
+                pool=request.pool or "default", epoch=1, labels=request.labels, throttle=request.throttle,
             )  # fmt: skip
             self.volumes[request.path] = found
         return mds.VolumeReply(volume=found)
@@ -97,8 +97,8 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
         return mds.ListDirectoryReply(entries=entries[:limit], more=len(entries) > limit)
 
     async def ListPools(self, request: mds.Empty, context: Any) -> mds.ListPoolsReply:
-        pools = [mds.Pool(id=1, name="p", poolset="default", capacity=100, allocated=30)]
-        return mds.ListPoolsReply(pools=pools, poolsets=[mds.Poolset(name="default", left=70)])
+        pools = [mds.Pool(id=1, name="default", capacity=100, allocated=30, left=70)]
+        return mds.ListPoolsReply(pools=pools)
 
     async def GetStatus(self, request: mds.Empty, context: Any) -> mds.StatusReply:
         return mds.StatusReply(cluster_id="test", health=self.health)

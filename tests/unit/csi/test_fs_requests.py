@@ -63,7 +63,7 @@ def test_attributes_added_by_kubernetes_are_accepted() -> None:
     validation.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
 
 
-@pytest.mark.parametrize("raw", [{"dedicated": "true"}, {"poolset": "ssd"}])
+@pytest.mark.parametrize("raw", [{"dedicated": "true"}, {"pool": "ssd"}])
 def test_unknown_parameter_is_refused_with_the_supported_ones(raw: dict[str, str]) -> None:
     with pytest.raises(
         InvalidArgument, match=f"unknown parameter {next(iter(raw))!r}.*Supported parameters: filesystem"

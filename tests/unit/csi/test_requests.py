@@ -52,9 +52,9 @@ def test_missing_size_gets_default_and_negative_size_is_rejected() -> None:
 
 def test_storage_class_parameters_are_parsed() -> None:
     parsed = parameters.parse(
-        {"poolset": "ssd", "csi.storage.k8s.io/fstype": "xfs", "onDelete": "purge", "csi.storage.k8s.io/pvc/name": "x"}
+        {"pool": "ssd", "csi.storage.k8s.io/fstype": "xfs", "onDelete": "purge", "csi.storage.k8s.io/pvc/name": "x"}
     )
-    assert (parsed.poolset, parsed.filesystem, parsed.on_delete) == ("ssd", "xfs", "purge")
+    assert (parsed.pool, parsed.filesystem, parsed.on_delete) == ("ssd", "xfs", "purge")
     assert parsed.context() == {"fsType": "xfs"}
     assert parameters.parse({"fsType": "xfs"}).context() == {"fsType": "xfs"}
     parsed = parameters.parse({"mkfsOptions": "-L 'my volume'"})
@@ -64,7 +64,7 @@ def test_storage_class_parameters_are_parsed() -> None:
 @pytest.mark.parametrize(
     "raw",
     [
-        {"pool": "x"},
+        {"tier": "x"},
         {"onDelete": "keep"},
         {"fsType": "ntfs"},
         {"accessibility": "moon"},

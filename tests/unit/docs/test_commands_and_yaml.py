@@ -489,4 +489,4 @@ def test_storage_class_parameters_are_documented() -> None:
 
     rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "reference" / "storage-classes.md").read_text(), re.M)
     named = {name for row in rows for name in re.findall(r"`([\w./-]+)`", row)}
-    assert {"fsType", "mkfsOptions", "onDelete", "poolset", "accessibility", "owner"} <= named & set(KNOWN)
+    assert {"fsType", "mkfsOptions", "onDelete", "pool", "accessibility", "owner"} <= named & set(KNOWN)

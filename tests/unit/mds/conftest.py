@@ -18,6 +18,7 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
 from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.topology.pool_growth import grow_pools
@@ -59,6 +60,7 @@ class Disk:
         self.up = True
         self.used = 0
         self.kind = 0
+        self.pool = ""
         self.mark = MetadataMark()
         self.state = ServerReport(level=LEVEL)
         self.replicas: dict[tuple[int, int], ReplicaReport] = {}
@@ -75,6 +77,7 @@ class Disk:
                 mark=self.mark,
                 level=self.state.level,
                 kind=self.kind,
+                pool=self.pool,
                 kept_ms=self.state.kept_ms,
                 id=self.id,
             )
@@ -204,11 +207,13 @@ class MiniCluster:
                 self.groups[key] = (epoch, members, next(m for m in members if m != disk.id))
         self.sync()
 
-    async def add_disks(self, count: int, zones: int = 3, capacity: int = 100 * GiB, kind: int = 0) -> None:
+    async def add_disks(
+        self, count: int, zones: int = 3, capacity: int = 100 * GiB, kind: int = 0, pool: str = ""
+    ) -> None:
         for _ in range(count):
             number = len(self.disks) + 1
             disk = Disk(self, number, f"zone-{number % zones}", capacity)
-            disk.kind = kind
+            disk.kind, disk.pool = kind, pool
             self.disks.append(disk)
             await disk.register()
             await disk.beat()
@@ -238,6 +243,13 @@ class MiniCluster:
         await self.add_disks(disks, capacity=capacity)
         await self.term.topology.create_pool("default", copysets=copysets, **more)
         await self.beats(3)
+
+    async def add_pool(self, name: str, copysets: int = 4, replicas: int = 3) -> PoolRecord:
+        """Create a pool on three new disks of 100 GiB."""
+        await self.add_disks(3, pool=name)
+        pool = await self.term.topology.create_pool(name, copysets=copysets, replicas=replicas)
+        await self.beats(3)
+        return pool
 
     def fences(self) -> list[tuple[int, int, tuple[int, int]]]:
         """Return the volume, epoch and copyset of every FENCE request, in the order of delivery."""

@@ -307,10 +307,8 @@ async def test_allocation_without_copyset_leaders_raises_unavailable(pooled: Clu
 
 
 async def test_pool_name_does_not_turn_unavailable_into_no_space(cluster: Cluster) -> None:
-    await cluster.add_disks(3, capacity=100 * GiB)
-    await cluster.term.topology.create_pool("full-flash", copysets=6)
-    await cluster.beats(3)
-    await cluster.term.namespace.create_volume("/a", GiB)
+    await cluster.add_pool("full-flash")
+    await cluster.term.namespace.create_volume("/a", GiB, pool="full-flash")
     opened = await open_(cluster, "/a")
     for disk in cluster.disks:
         disk.up = False

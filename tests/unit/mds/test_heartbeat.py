@@ -69,13 +69,13 @@ async def test_chunkserver_address_changes_are_propagated(pooled: Cluster) -> No
     assert pooled.term.context.tables.address_of(two.id) == "10.0.9.9:8200"
 
 
-async def test_registration_rejects_conflicting_zone_or_poolset(cluster: Cluster) -> None:
+async def test_registration_rejects_conflicting_zone_or_pool(cluster: Cluster) -> None:
     register = cluster.term.topology.register
     await register(Registration(uuid="a", secret="", address="h:1", server="s", zone="z1"))
     with pytest.raises(FailedPrecondition, match="server s is in zone z1"):
         await register(Registration(uuid="b", secret="", address="h:2", server="s", zone="z2"))
-    with pytest.raises(FailedPrecondition, match="belongs to poolset default"):
-        await register(Registration(uuid="c", secret="", address="h:3", server="t", zone="z2", poolset="fast"))
+    with pytest.raises(FailedPrecondition, match="belongs to pool default and cannot change"):
+        await register(Registration(uuid="a", secret="", address="h:1", server="s", zone="z1", pool="fast"))
 
 
 # ---- Pools
@@ -85,20 +85,22 @@ async def test_pool_creation_reports_missing_zones_and_is_idempotent(cluster: Cl
     topology = cluster.term.topology
     await cluster.add_disks(2)
     with pytest.raises(FailedPrecondition, match="3 zones"):
-        await topology.create_pool("p")
+        await topology.create_pool("default")
     assert not cluster.term.context.tables.pools
     await cluster.add_disks(1)
-    made = await topology.create_pool("p", copysets=5)
-    assert (await topology.create_pool("p", copysets=5)) == made
-    assert (await topology.create_pool("p")) == made
+    with pytest.raises(FailedPrecondition, match="no chunkserver has registered for it"):
+        await topology.create_pool("other")
+    made = await topology.create_pool("default", copysets=5)
+    assert (await topology.create_pool("default", copysets=5)) == made
+    assert (await topology.create_pool("default")) == made
     with pytest.raises(AlreadyExists, match="copysets 5, not 6"):
-        await topology.create_pool("p", copysets=6)
+        await topology.create_pool("default", copysets=6)
     assert len(cluster.term.context.tables.copysets) == 5
 
 
 async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     await cluster.add_disks(3)
-    await cluster.term.topology.create_pool("p", copysets=250)
+    await cluster.term.topology.create_pool("default", copysets=250)
     # Simulate an MDS crash after the transaction that stored the first batch of copysets.
     for key in [k for k in cluster.pairs if k.startswith("state/copyset/")][100:]:
         del cluster.pairs[key]
@@ -111,7 +113,7 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     assert "pool_incomplete" in cluster.words()[1]
     with pytest.raises(FailedPrecondition):
         await cluster.term.namespace.create_volume("/a", 1 << 30)
-    again = await cluster.term.topology.create_pool("p", copysets=250)
+    again = await cluster.term.topology.create_pool("default", copysets=250)
     assert again.id == pool.id and again.complete
     assert len(cluster.term.context.tables.copysets) == 250
 
@@ -121,7 +123,7 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
 
 async def test_create_order_is_repeated_until_replica_is_reported(cluster: Cluster) -> None:
     await cluster.add_disks(3)
-    await cluster.term.topology.create_pool("p", copysets=4)
+    await cluster.term.topology.create_pool("default", copysets=4)
     disk = cluster.disks[0]
     for _ in range(2):
         answer = await disk.beat(obey=False)

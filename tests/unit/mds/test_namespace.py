@@ -85,14 +85,16 @@ async def test_concurrent_creates_do_not_overcommit_capacity(pooled: Cluster) ->
     assert (await namespace.extend("/v0", 0, 10 * GiB)).size == 40 * GiB
 
 
-@pytest.mark.parametrize("replicas", [3, 1])
-async def test_disks_that_two_pools_share_are_counted_once(pooled: Cluster, replicas: int) -> None:
-    await pooled.term.topology.create_pool("second", copysets=6, replicas=replicas)
-    await pooled.beats(3)
-    assert pooled.term.context.unprovisioned_bytes("default") == 100 * GiB
-    await pooled.term.namespace.create_volume("/fits", 100 * GiB)
-    with pytest.raises(NoSpace):
-        await pooled.term.namespace.create_volume("/over", GiB)
+async def test_each_pool_provides_its_own_space_and_disks(pooled: Cluster) -> None:
+    single, namespace = await pooled.add_pool("single", copysets=6, replicas=1), pooled.term.namespace
+    await namespace.create_volume("/fits", 100 * GiB)
+    with pytest.raises(NoSpace, match="pool default"):
+        await namespace.create_volume("/over", GiB)
+    pool, copysets = pooled.term.segments.choose(await namespace.create_volume("/large", 300 * GiB, pool="single"))
+    assert pool == single
+    assert {pooled.term.context.tables.copysets[key].members for key in copysets} <= {(4,), (5,), (6,)}
+    with pytest.raises(FailedPrecondition, match=r"no pool 'typo'.*default, single"):
+        await namespace.create_volume("/nowhere", GiB, pool="typo")
 
 
 async def test_deleted_volume_can_be_recovered_from_trash(pooled: Cluster) -> None:

@@ -51,9 +51,7 @@ async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
 
 def test_records_are_compatible_with_the_previous_build() -> None:
     old = previous_module("mds.state.records")
-    server = ChunkServerRecord(
-        id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="d"
-    )
+    server = ChunkServerRecord(id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", pool="p")
     for record in (ENTRY, server):
         assert decode(record.key, old.encode(old.decode(record.key, encode(record)))) == record
 

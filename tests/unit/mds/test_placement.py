@@ -118,9 +118,9 @@ def test_copyset_that_had_no_room_is_used_again_once_it_has() -> None:
 
 def test_copyset_weight_is_set_by_fullest_member() -> None:
     roomy, tight, allocated, full = Room(99, 99, 1), Room(10, 10, 2), Room(0, 40, 2), Room(0, 0, 1)
-    assert copyset_weights({(1, 1): [roomy, tight], (1, 2): [roomy, allocated]}, 4) == ({(1, 1): 5}, True)
+    assert copyset_weights({(1, 1): [roomy, tight], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 5}
     # Thin-provisioned volumes can still allocate when all space is allocated.
-    assert copyset_weights({(1, 1): [roomy, full], (1, 2): [roomy, allocated]}, 4) == ({(1, 1): 1, (1, 2): 20}, False)
+    assert copyset_weights({(1, 1): [roomy, full], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 1, (1, 2): 20}
 
 
 @pytest.mark.parametrize(
@@ -170,13 +170,11 @@ def test_shares_add_up_to_the_usable_capacity(layout: list[tuple[int, int]], zon
 
 def test_provisioning_is_limited_by_capacity_and_overprovisioning_ratio() -> None:
     def check(wanted: int, ratio: float = 1.0) -> None:
-        check_provisioning(
-            poolset="p", capacity=10 * GiB, provisioned=8 * GiB, requested=wanted, over_provisioning=ratio
-        )
+        check_provisioning(pool="p", capacity=10 * GiB, provisioned=8 * GiB, requested=wanted, over_provisioning=ratio)
 
     check(2 * GiB)
     check(7 * GiB, 1.5)
-    with pytest.raises(NoSpace, match=r"cannot provision 3 GiB: poolset p has .* 10 GiB.*8 GiB.*2 GiB is left"):
+    with pytest.raises(NoSpace, match=r"cannot provision 3 GiB: pool p has .* 10 GiB.*8 GiB.*2 GiB is left"):
         check(3 * GiB)
     with pytest.raises(NoSpace, match=r"over-provisioning 1.5"):
         check(8 * GiB, 1.5)

@@ -14,18 +14,12 @@ from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.units import GiB
 
 
-async def second_pool(cluster: Any) -> Any:
-    pool = await cluster.term.topology.create_pool("second", copysets=4)
-    await cluster.beats(3)
-    return pool
-
-
 def holders(cluster: Any, pool: int) -> set[int]:
     return {disk for key, disks in cluster.holders.items() if key[0] == pool for disk in disks}
 
 
 async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any) -> None:
-    pool = await second_pool(pooled)
+    pool = await pooled.add_pool("second")
     await pooled.term.namespace.create_volume("/a", GiB)
     await delete_pool(pooled.term.context, "second")
     # Deletion is idempotent.
@@ -39,7 +33,7 @@ async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any)
     assert not holders(pooled, pool.id)
     assert [each.name for each in pooled.term.context.tables.pools.values()] == ["default"]
     assert pooled.words() == ("healthy", [])
-    assert (await second_pool(pooled)).id != pool.id
+    assert (await pooled.add_pool("second")).id != pool.id
 
 
 async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
@@ -47,9 +41,14 @@ async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     with pytest.raises(NotFound):
         await delete_pool(core, "other")
     volume = await pooled.term.namespace.create_volume("/a", GiB)
-    with pytest.raises(InUse, match="may grow to 1 GiB"):
+    with pytest.raises(InUse, match="such as /a"):
         await delete_pool(core, "default")
-    pool = await second_pool(pooled)
+    await pooled.term.namespace.delete("/a", 0, force=False)
+    with pytest.raises(InUse, match="such as /a"):
+        await delete_pool(core, "default")
+    pool = await pooled.add_pool("second")
+    with core.reserve_space("second", GiB), pytest.raises(InUse):
+        await delete_pool(core, "second")
     with core.allocating_in(pool.id), pytest.raises(InUse, match="data in it"):
         await delete_pool(core, "second")
     await core.state.commit(
@@ -60,7 +59,7 @@ async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
 
 
 async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(pooled: Any) -> None:
-    pool, core = await second_pool(pooled), pooled.term.context
+    pool, core = await pooled.add_pool("second"), pooled.term.context
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):
         await pooled.term.topology.create_pool("second", copysets=4)

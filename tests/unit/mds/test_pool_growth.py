@@ -12,7 +12,7 @@ import pytest
 from bench.scale.simulated_disks import Layout, SimulatedPool, nodes
 from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.mds.api import convert
-from curve_storage.mds.state.records import META, SegmentRecord, pack_ids
+from curve_storage.mds.state.records import META
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.view.builder import PENDING, build_view
@@ -107,10 +107,10 @@ async def test_allocated_but_unwritten_space_does_not_move_replicas() -> None:
 
 
 async def outgrown(cluster: MiniCluster, added: int = 3, kind: int = 0, copysets: int = 0) -> None:
-    await cluster.add_disks(3, kind=kind)
+    await cluster.add_disks(3, kind=kind, pool="default")
     await cluster.term.topology.create_pool("default", kind=kind, copysets=copysets)
     await cluster.beats(2)
-    await cluster.add_disks(added, kind=kind)
+    await cluster.add_disks(added, kind=kind, pool="default")
     await cluster.beats(11)
 
 
@@ -258,21 +258,3 @@ async def test_disk_that_is_down_during_a_failover_keeps_its_share(cluster: Mini
     await cluster.lead()
     await cluster.beats(11)
     assert shares() == before
-
-
-async def test_fully_allocated_pool_gets_no_segment_while_another_has_room(cluster: MiniCluster) -> None:
-    await cluster.with_pool(capacity=20 * GiB)
-    await cluster.add_disks(3, capacity=10 * GiB)
-    context = cluster.term.context
-    for number in (4, 5, 6):
-        await context.state.commit(msgspec.structs.replace(context.tables.chunkservers[number], physical_pool="other"))
-    await cluster.term.topology.create_pool("other", physical_pool="other", copysets=6)
-    await cluster.beats(3)
-    volume = await cluster.term.namespace.create_volume("/a", 30 * GiB)
-    for index in range(30):
-        pool, copysets = cluster.term.segments.choose(volume)
-        ids = pack_ids([copyset for _, copyset in copysets])
-        await context.state.commit(
-            SegmentRecord(volume=volume.id, index=index, pool=pool.id, first_chunk=64 * index, copysets=ids)
-        )
-    assert [context.tables.allocated_in(pool) // GiB for pool in context.tables.pools] == [20, 10]

@@ -1,4 +1,4 @@
-"""Tests for block pools and pools of other kinds that share machines and names."""
+"""Tests for block pools and pools of other kinds that share machines."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ import msgspec
 import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api import convert
 from curve_storage.mds.state import records
 from curve_storage.mds.state.records import BLOCK
-from curve_storage.mds.topology.registry import Registration
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
 
@@ -20,12 +18,8 @@ META = mds_pb2.POOL_KIND_META
 
 
 def test_records_without_kind_field_decode_as_block_kind(monkeypatch: pytest.MonkeyPatch) -> None:
-    pool = records.PoolRecord(
-        id=1, name="p", physical_pool="p", poolset="s", replicas=3, copysets=2, scatter_width=2, zones=3
-    )
-    server = records.ChunkServerRecord(
-        id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="s"
-    )
+    pool = records.PoolRecord(id=1, name="p", replicas=3, copysets=2, scatter_width=2, zones=3)
+    server = records.ChunkServerRecord(id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", pool="p")
     plain = msgspec.msgpack.Encoder().encode
 
     class Old:
@@ -47,17 +41,17 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     blocks, metas = ({d.id for d in cluster.disks if d.kind == kind} for kind in (BLOCK, META))
     core, topology = cluster.term.context, cluster.term.topology
 
-    await topology.create_pool("files", copysets=4, kind=META)
+    await topology.create_pool("fs_meta", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):
         core.unprovisioned_bytes("default")
-    assert convert.poolsets(core) == []
+    assert [pool.left for pool in convert.pools(core)] == [0]
     await topology.create_pool("default", copysets=6)
     with pytest.raises(AlreadyExists, match="kind"):
-        await topology.create_pool("files", copysets=4)
+        await topology.create_pool("fs_meta", copysets=4)
     await cluster.beats(3)
     pools = {pool.name: pool for pool in core.tables.pools.values()}
     assert set(core.members_of_pool(pools["default"])) <= blocks
-    assert set(core.members_of_pool(pools["files"])) <= metas
+    assert set(core.members_of_pool(pools["fs_meta"])) <= metas
     assert core.unprovisioned_bytes("default") == core.pool_capacity(pools["default"]) < 400 * GiB
     assert [pool.kind for pool in convert.pools(core)] == [META, BLOCK]
 
@@ -84,5 +78,5 @@ async def test_disk_cannot_change_its_kind(cluster: Any) -> None:
     disk.kind = META
     with pytest.raises(FailedPrecondition, match="kind"):
         await disk.register()
-    wish = Registration("other", "", "a:1", "server-1", disk.zone, poolset="archive", kind=META, level=LEVEL)
-    assert (await cluster.term.topology.register(wish)).poolset == "archive", "a poolset is of one kind"
+    with pytest.raises(FailedPrecondition, match="both chunkservers and metaservers"):
+        await cluster.add_disks(1, kind=META, pool="default")

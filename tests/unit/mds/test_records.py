@@ -37,10 +37,8 @@ RECORDS: list[EtcdRecord] = [
     SegmentRecord(volume=16, index=3, pool=1, first_chunk=65, copysets=pack_ids([1, 2] * 32)),
     FreedSegmentRecord(volume=16, first_chunk=1, pool=1, copysets=pack_ids([1] * 64)),
     SessionRecord(id="w.1.1.0123456789abcdef", volume=16, write=True, epoch=1, generation=1),
-    ChunkServerRecord(
-        id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="default"
-    ),
-    PoolRecord(id=1, name="p", physical_pool="p", poolset="default", replicas=3, copysets=2, scatter_width=2, zones=3),
+    ChunkServerRecord(id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", pool="p"),
+    PoolRecord(id=1, name="p", replicas=3, copysets=2, scatter_width=2, zones=3),
     CopysetRecord(pool=1, id=2, members=(1, 2, 3), epoch=4, established=True),
     CounterRecord(name="entry", reserved=1000),
     ClusterRecord(cluster_id="c"),
@@ -111,7 +109,7 @@ def test_incrementally_updated_indexes_match_fresh_load(changes: list[tuple[int,
     for kind, number, other, removed, size in changes:
         record: EtcdRecord
         if kind == 0:
-            record = EntryRecord(id=number, parent=other, name=str(number), size=size, poolset="p")
+            record = EntryRecord(id=number, parent=other, name=str(number), size=size, pool="p")
         elif kind == 1:
             record = SegmentRecord(
                 volume=number, index=size, pool=1, first_chunk=number, copysets=pack_ids([other] * 3)

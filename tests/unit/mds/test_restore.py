@@ -273,16 +273,6 @@ async def test_new_leader_does_not_record_unchanged_volumes(scene: RestoreHarnes
     assert not scene.cluster.frames and not scene.term.context.tables.changed_facts
 
 
-async def test_facts_outlive_the_pool_of_their_homes(scene: RestoreHarness) -> None:
-    volume = (await scene.opened("/a")).entry.id
-    pool = await scene.term.topology.create_pool("second", copysets=4)
-    await scene.cluster.beats(3)
-    await scene.term.facts.run_once()
-    await delete_pool(scene.term.context, "default")
-    await scene.term.facts.run_once()
-    assert [key[0] for key in scene.term.context.tables.homes[volume].copysets] == [pool.id] * 2
-
-
 async def test_facts_of_a_volume_with_hourly_snapshots_take_under_4_kib(scene: RestoreHarness) -> None:
     volume = (await scene.opened("/a")).entry.id
     for _ in range(24):
@@ -474,15 +464,25 @@ async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene
     await cluster.add_disks(3)
     await scene.term.topology.set_state(1, PENDING)
     await cluster.drive()
-    pool = await scene.term.topology.create_pool("second", copysets=4)
-    await cluster.beats(3)
+    pool = await cluster.add_pool("second")
     cluster.lose(cluster.disks[0])
     before = {key: set(each.members) for key, each in scene.term.context.tables.copysets.items()}
     await scene.restore(backup)
     assert {key: set(each.members) for key, each in scene.term.context.tables.copysets.items()} == before
     assert scene.found == [("chunkserver_gone", 1), ("pool_found", pool.id)]
     await cluster.add_disks(1)
-    assert cluster.disks[-1].id > 1000 and (await scene.term.topology.create_pool("third", copysets=3)).id > 1000
+    assert cluster.disks[-1].id > 1000 and (await cluster.add_pool("third")).id > 1000
+    assert scene.term.context.require_pool("second").id == pool.id
+
+
+async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene: RestoreHarness) -> None:
+    old = await scene.cluster.add_pool("second")
+    backup = dict(scene.cluster.pairs)
+    await delete_pool(scene.term.context, "second")
+    new = await scene.cluster.add_pool("second")
+    await scene.restore(backup, skip=True)
+    names = {pool.id: pool.name for pool in scene.term.context.tables.pools.values()}
+    assert names == {1: "default", old.id: f"deleted-{old.id}", new.id: "second"}
 
 
 async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: RestoreHarness) -> None:
@@ -558,7 +558,7 @@ async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a
     cluster, state = scene.cluster, scene.term.context.state
     volume, backup = (await scene.opened("/a")).entry.id, dict(cluster.pairs)
     key, members = ((1, 9), (4, 5, 6)) if pool == "in the backup" else ((2, 9), (4,))
-    await cluster.add_disks(len(members))
+    await cluster.add_disks(len(members), pool="single" if pool == "added later" else "")
     if pool == "added later":
         await state.commit(msgspec.structs.replace(state.tables.pools[1], id=2, name="single", replicas=1, zones=1))
     await state.commit(CopysetRecord(pool=key[0], id=key[1], members=members))

@@ -150,7 +150,7 @@ async def scrambled(
         core.tables.put(
             ChunkServerRecord(
                 id=number, uuid=f"new-{number}", secret=f"{number:032x}", address=cluster.address(number),
-                server=f"server-{number}", zone=f"zone-{zone}", physical_pool="default", poolset="default",
+                server=f"server-{number}", zone=f"zone-{zone}", pool="default",
                 capacity=CAPACITY, version="1.2.3", confirmed=True,
             )
         )  # fmt: skip
@@ -306,7 +306,7 @@ async def test_chunk_count_per_chunkserver_stays_correct_when_replicas_move() ->
     core = cluster.term.context
     rng = random.Random(1)
     for index in range(20):
-        pool, chosen = cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", poolset="default"))
+        pool, chosen = cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", pool="default"))
         ids = pack_ids([copyset for _, copyset in chosen])
         segment = SegmentRecord(volume=99, index=index, pool=pool.id, first_chunk=64 * index + 64, copysets=ids)
         core.tables.put(segment)

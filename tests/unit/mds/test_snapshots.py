@@ -14,7 +14,7 @@ from curve_storage.errors import (
     InvalidArgument,
     NotFound,
     OutOfRange,
-    PoolsetFull,
+    PoolFull,
     Unavailable,
 )
 from curve_storage.mds.snapshots import flushes, registry
@@ -96,8 +96,8 @@ async def test_group_holds_no_writer_if_a_copyset_is_down(pooled: MiniCluster, v
     ("target", "error"),
     [
         (CloneTarget("/c", size=GiB), OutOfRange),
-        (CloneTarget("/c", size=1000 * GiB), PoolsetFull),
-        (CloneTarget("/c", poolset="fast"), InvalidArgument),
+        (CloneTarget("/c", size=1000 * GiB), PoolFull),
+        (CloneTarget("/c", pool="fast"), InvalidArgument),
         (CloneTarget("/none/c"), NotFound),
         (CloneTarget("/v"), AlreadyExists),
     ],

@@ -1,4 +1,4 @@
-"""Tests for who is charged for the space of a poolset, for the limit on snapshots, and for how the trash gives way."""
+"""Tests for who is charged for the space of a pool, for the limit on snapshots, and for how the trash gives way."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
+from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolFull, SnapshotSpaceFull, Unavailable
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.snapshots.clones import CloneTarget
@@ -25,7 +25,7 @@ from tests.unit.mds.conftest import MiniCluster
 
 
 class Pool:
-    """A poolset of 100 GiB. The path of a volume is /TENANT-NAME."""
+    """A pool of 100 GiB. The path of a volume is /TENANT-NAME."""
 
     def __init__(self, cluster: MiniCluster) -> None:
         self.cluster = cluster
@@ -118,7 +118,7 @@ async def test_one_clone_takes_the_place_of_its_deleted_source(pool: Pool) -> No
     await pool.delete("a-old")
     await pool.clone("a-old", snapshot.sn, "a-new")
     assert pool.charged == 75 and await pool.trash() == ["a-old"]
-    with pytest.raises(PoolsetFull):
+    with pytest.raises(PoolFull):
         await pool.clone("a-old", snapshot.sn, "a-second")
     await pool.stores("a-new", 10, unshared=10, a_old=60)
     assert pool.charged == 85
@@ -155,7 +155,7 @@ async def test_snapshots_stop_before_they_take_the_space_that_a_neighbour_was_pr
     await pool.create("b-data", 50)
     await pool.snapshot("a-data")
     await pool.stores("a-data", 20, held=20)
-    with pytest.raises(SnapshotSpaceFull, match="hold 20 GiB, which is more than the 10 GiB that poolset default has"):
+    with pytest.raises(SnapshotSpaceFull, match="hold 20 GiB, which is more than the 10 GiB that pool default has"):
         await pool.snapshot("a-data", "next")
     await pool.snapshot("b-data")
 
@@ -250,7 +250,7 @@ async def test_owner_of_a_source_cannot_purge_the_share_of_the_owner_of_its_clon
     await pool.clone("a-image", 0, "b-vm")
     await pool.delete("b-vm")
     await pool.stores("a-image", 2, held=2, unshared=2)
-    with suppress(PoolsetFull):
+    with suppress(PoolFull):
         await (pool.snapshot("a-image") if cause == "limit" else pool.create("a-new", 98))
     assert await pool.trash() == ["b-vm"]
 
@@ -269,13 +269,13 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
     assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
 
 
-async def test_poolset_reports_the_space_that_returns_after_an_outage(pool: Pool) -> None:
+async def test_pool_reports_the_space_that_returns_after_an_outage(pool: Pool) -> None:
     await pool.create("a-data", 10, 1)
-    (before,) = convert.poolsets(pool.term.context)
+    (before,) = convert.pools(pool.term.context)
     for disk in pool.cluster.disks[1:]:
         disk.up = False
     await pool.cluster.beats(3600)
-    (during,) = convert.poolsets(pool.term.context)
+    (during,) = convert.pools(pool.term.context)
     assert (before.offline, during.offline) == (0, 100 * GiB)
     assert (during.left, during.left_with_offline) == (0, before.left)
 
@@ -290,7 +290,7 @@ async def test_outage_does_not_shrink_the_trash(pool: Pool, monkeypatch: pytest.
     for disk in others:
         disk.up = False
     await pool.cluster.beats(3600)
-    assert pool.term.context.poolset_capacity("default") == 0
+    assert convert.pools(pool.term.context)[0].capacity == 0
     collector = pool.term.garbage_collector
     await (collector.limit_trashed_segments() if cause == "segments" else collector.relieve_full_disks())
     assert [each.status != DELETING for each in pool.tables.trashed()] == [True]
@@ -344,7 +344,7 @@ async def test_own_trash_gives_way_first_and_then_what_exceeds_the_share_of_othe
     assert await pool.trash() == ["b-newest", "b-older", "b-oldest", "c-small"]
     await pool.term.namespace.extend("/a-1", 0, 60 * GiB)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
-    with pytest.raises(PoolsetFull, match="trash of other tenants takes 6 GiB"):
+    with pytest.raises(PoolFull, match="trash of other tenants takes 6 GiB"):
         await pool.create("a-2", 35)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
     await pool.create("a-2", 34)

@@ -270,7 +270,7 @@ class World:
                     address=join_address(address, 8200),
                     server=annotations[names.ANNOTATION_NODE],
                     zone=annotations[names.ANNOTATION_ZONE],
-                    physical_pool="default",
+                    pool=self.objects["StatefulSet", name]["metadata"]["labels"][names.LABEL_POOL],
                     online=True,
                     state="normal",
                     format_percent=100,

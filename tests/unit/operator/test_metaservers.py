@@ -60,9 +60,9 @@ class TestPlaces:
     @pytest.mark.parametrize(
         ("storage", "zones"),
         [
-            ({**STORAGE, "pool": {"replicas": 1}}, ["n0"]),
+            ({**STORAGE, "pools": [{"name": "default", "replicas": 1}]}, ["n0"]),
             ({**STORAGE, "directories": [{"path": f"/d{n}"} for n in range(3)]}, ["zone1", "zone2", "zone3"]),
-            ({**STORAGE, "pool": {"zones": 1}}, ["n0", "n0", "n0"]),
+            ({**STORAGE, "pools": [{"name": "default", "zones": 1}]}, ["n0", "n0", "n0"]),
             # The other metaservers are reserved for the nodes that the block pool is still waiting for.
             (STORAGE, ["zone1"]),
         ],
@@ -152,7 +152,7 @@ class TestStart:
         name = files.metaservers()[0]
         text = files.objects["ConfigMap", name]["data"]["metaserver.yaml"]
         config = parse(MetaServerConfig, yaml.safe_load(text), where=name)
-        assert (config.zone, config.physical_pool) == ("n0", names.META_POOL) and config.tls is not None
+        assert (config.zone, config.pool) == ("n0", names.META_POOL) and config.tls is not None
         pod = files.objects["StatefulSet", name]["spec"]["template"]["spec"]
         assert pod["initContainers"][0]["command"][:5] == ["curve-operator", "disk", "prepare", "--cluster", "uid-1"]
         assert ("Secret", "demo-metaserver-tls") in files.objects

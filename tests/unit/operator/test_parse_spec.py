@@ -97,7 +97,7 @@ def test_listed_nodes_have_their_own_disks() -> None:
         ({"storage": {"directories": [{"path": "/a"}, {"path": "/a/b"}]}}, "is inside"),
         ({"storage": {"devices": [{"name": "/data/x"}]}}, "not under /dev"),
         ({"storage": {"devices": [{"name": "vdb"}, {"name": "/dev/vdb"}]}}, "listed twice"),
-        ({"storage": {"pool": {"replicas": 2, "zones": 3}}}, "exceeds replicas"),
+        ({"storage": {"pools": [{"name": "default", "replicas": 2, "zones": 3}]}}, "exceeds replicas"),
         ({"storage": {"nodes": [{"name": "a"}, {"name": "a"}]}}, "lists a twice"),
         ({"mds": {"config": {"a b": "1"}}}, "is not a valid key"),
         ({"mds": {"config": {"a": "{"}}}, "not valid YAML"),

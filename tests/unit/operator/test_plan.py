@@ -409,12 +409,12 @@ class TestPool:
         plan = world.step()
         assert not world.pools_made
         assert any("add disks or nodes" in sentence for sentence in plan.waiting)
-        world.resource["spec"] = {"storage": {**SPEC["storage"], "pool": {"replicas": 2}}}
+        world.resource["spec"] = {"storage": {**SPEC["storage"], "pools": [{"name": "default", "replicas": 1}]}}
         world.step()
-        assert [(pool.replicas, pool.zones) for pool in world.pools_made] == [(2, 2)], "the advice does not help"
+        assert [(pool.replicas, pool.zones) for pool in world.pools_made] == [(1, 1)], "the advice does not help"
 
     def test_pool_copyset_count_is_taken_from_spec(self, make_world: Any) -> None:
-        world = make_world({"storage": {**SPEC["storage"], "pool": {"copysets": 100}}})
+        world = make_world({"storage": {**SPEC["storage"], "pools": [{"name": "default", "copysets": 100}]}})
         self.start(world)
         world.register()
         world.step()

@@ -220,7 +220,7 @@ def test_draining_disk_gets_new_settings_but_keeps_node_and_path(make_world: Any
     for name, size in ((LAST, "4Gi"), (device, "70%")):
         pod = world.objects["StatefulSet", name]["spec"]["template"]["spec"]
         config = world.observed().configuration(name, "chunkserver")
-        assert (config["log_level"], config["pool"]["size"]) == ("debug", size)
+        assert (config["log_level"], config["chunk_files"]["size"]) == ("debug", size)
         assert pod["nodeSelector"] == {"kubernetes.io/os": "linux"}
         assert "--wipe" not in pod["initContainers"][0]["command"]
         assert ("--device" in pod["initContainers"][0]["command"]) == (name == device)

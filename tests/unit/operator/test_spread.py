@@ -85,7 +85,7 @@ class Cluster:
                 config = world.observed().configuration(name, role)
                 views[number] = ChunkserverView(
                     number, f"{world.pods[-1]['status']['podIP']}:1", config["server"], config["zone"],
-                    config["physical_pool"], True, "normal", 100, "", "", meta=role == "metaserver",
+                    config["pool"], True, "normal", 100, "", "", meta=role == "metaserver",
                     draining=number in views and views[number].draining,
                 )  # fmt: skip
         world.mds = MdsView(
@@ -105,9 +105,9 @@ class Cluster:
     def _view(self) -> ClusterView:
         nodes = {}
         for each in self.world.mds.chunkservers:
-            texts = dict.fromkeys(("uuid", "secret", "address", "physical_pool", "poolset"), "")
+            texts = dict.fromkeys(("uuid", "secret", "address", "pool"), "")
             machine = ChunkServerRecord(id=each.id, server=each.server, zone=each.zone, **texts).machine  # type: ignore[arg-type]
-            place = (int(each.meta), each.physical_pool)
+            place = (int(each.meta), each.pool)
             nodes[each.id] = scheduled.ChunkServerView(each.id, each.zone, machine, place, draining=each.draining)
         return ClusterView(nodes, dict(self.groups))
 

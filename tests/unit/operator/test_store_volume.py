@@ -71,7 +71,8 @@ def test_creation_order_is_pool_volume_pods_filesystem() -> None:
     assert not calls(place) and "until the chunkserver pool exists" in place.status.message
     place.cluster["status"]["poolCreated"] = True
     assert (
-        place.step().calls == [CreateVolume("shared", 2 * GiB, "the volume does not exist yet")] and not place.objects
+        place.step().calls == [CreateVolume("shared", 2 * GiB, "default", "the volume does not exist yet")]
+        and not place.objects
     )
     place.answers = replace(NOTHING, volume=replace(NEW, size=2 * GiB))
     assert not calls(place) and not place.status.notes

@@ -61,7 +61,7 @@ def test_each_chunkserver_gets_a_claim_and_stays_in_its_zone(four: Any) -> None:
         assert pod["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone} and "nodeAffinity" not in pod["affinity"]
         assert [volume["name"] for volume in pod["volumes"]] == ["tmp", "config"]
         config = yaml.safe_load(four.objects["ConfigMap", daemon]["data"]["chunkserver.yaml"])
-        assert (config["zone"], config["server"], config["pool"]) == (zone, daemon, {"size": "90%"})
+        assert (config["zone"], config["server"], config["chunk_files"]) == (zone, daemon, {"size": "90%"})
     assert four.step().actions == [] and four.status().health == "Healthy"
     assert four.status().waiting_for == []
     assert all(claim.node for claim in path_claims(four.settings, four.observed()))
@@ -164,7 +164,10 @@ def test_no_other_zone_may_be_evicted_while_a_chunkserver_moves(four: Any) -> No
         ({"storage": spec()["storage"]}, "set etcd.volumeClaim"),
         ({"storage": spec()["storage"], "etcd": {"volumeClaim": {}}, "metaserver": {}}, "no nodes for metaservers"),
         ({**spec(), "storage": {**spec()["storage"], "nodeSelector": {}}}, "cannot be combined with storage nodes"),
-        ({**spec(), "storage": {**spec()["storage"], "pool": {"zones": 2}}}, "two replicas in one zone share a node"),
+        (
+            {**spec(), "storage": {**spec()["storage"], "pools": [{"name": "default", "zones": 2}]}},
+            "two replicas in one zone share a node",
+        ),
         ({**spec(), "metaserver": {**IN_ZONES, "nodes": ["n0"]}}, "cannot be combined with host directories"),
         ({**spec(), "metaserver": {**IN_ZONES, "pool": {"zones": 2}}}, "two replicas in one zone share a node"),
         ({**spec(), "metaserver": {"volumeClaimSets": [{**SET, "count": 2}]}}, "the total count 2 is less"),
@@ -192,7 +195,7 @@ def test_cluster_with_metaservers_on_claims_uses_no_host_directory(make_world: A
         assert world.objects["StatefulSet", daemon]["spec"]["volumeClaimTemplates"]
         assert pod_spec(world, daemon)["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone}
         config = yaml.safe_load(world.objects["ConfigMap", daemon]["data"]["metaserver.yaml"])
-        assert (config["zone"], config["server"]) == (zone, daemon) and "pool" not in config
+        assert (config["zone"], config["server"]) == (zone, daemon) and "chunk_files" not in config
     assert world.step().actions == [] and world.status().phase == "Ready"
     assert path_claims(world.settings, world.observed()) == []
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from curve_csi.block.backend import DEFAULT_POOLSET, BlockBackend
+from curve_csi.block.backend import BlockBackend
 from curve_csi.block.snapshots import sets
 from curve_csi.block.volume_id import VolumeId
 from curve_csi.snapshots.backups import Backups
 from curve_storage.client.backups import reserved_name
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 
@@ -21,7 +22,7 @@ class BlockBackups(Backups):
         self._backend = backend
 
     def source_of(self, backup: pb.Backup) -> str:
-        return str(VolumeId(backup.cluster_id, backup.poolset or DEFAULT_POOLSET, backup.volume_id))
+        return str(VolumeId(backup.cluster_id, backup.pool or DEFAULT_POOL, backup.volume_id))
 
     async def request_for(self, source: str) -> pb.CreateBackupRequest:
         return pb.CreateBackupRequest(volume=mds.VolumeRef(id=(await self._backend.get(source)).id))

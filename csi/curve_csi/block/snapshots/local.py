@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from curve_csi.block import volume_id
-from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.block.snapshots import ids, sets
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import handles
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import snapshots_pb2 as pb
 
@@ -106,7 +107,7 @@ class LocalSnapshots:
 
     async def to_csi(self, snapshot: pb.Snapshot) -> csi.Snapshot:
         cluster = await self._backend.cluster_id()
-        volume = volume_id.VolumeId(cluster, snapshot.poolset or DEFAULT_POOLSET, snapshot.volume_id)
+        volume = volume_id.VolumeId(cluster, snapshot.pool or DEFAULT_POOL, snapshot.volume_id)
         result = csi.Snapshot(
             snapshot_id=str(ids.SnapshotId(volume, snapshot.sn)),
             source_volume_id=str(volume),

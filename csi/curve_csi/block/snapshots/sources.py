@@ -1,6 +1,6 @@
 """Create a volume from a snapshot, a backup or another volume.
 
-Within a poolset, the new volume is a clone that is usable at once, provided that its source's disks can hold it and
+Within a pool, the new volume is a clone that is usable at once, provided that its source's disks can hold it and
 that both or neither are encrypted. So is a volume from a backup, whose data follows in the background. Otherwise the
 snapshotclone service copies the data, and CreateVolume reports the progress in a retryable error until it is complete.
 """
@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend, check_compatible
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend, check_compatible
 from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
@@ -20,6 +20,7 @@ from curve_csi.snapshots.jobs import Jobs
 from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
 from curve_storage.errors import Corruption, FailedPrecondition, FullCopyRequired, NotFound, Unavailable
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
 
@@ -30,7 +31,7 @@ class _Source:
 
     size: int
     backup: str = ""
-    poolset: str = ""
+    pool: str = ""
     volume: int = 0
     sn: int = 0
 
@@ -69,7 +70,7 @@ class VolumeSources:
             source = await self._resolve(source_id, is_volume=content.HasField("volume"))
             sources.check_fits(source_id, source.size, sizes.limit_bytes)
             target.size = max(target.size, source.size)
-            if source.poolset == (target.poolset or DEFAULT_POOLSET):
+            if source.pool == (target.pool or DEFAULT_POOL):
                 try:
                     return await self._clone(source, target)
                 except FullCopyRequired as refusal:
@@ -86,12 +87,12 @@ class VolumeSources:
         with sources.reading_source():
             if is_volume:
                 volume = await self._backend.get(source_id)
-                return _Source(volume.size, poolset=volume.poolset or DEFAULT_POOLSET, volume=volume.id)
+                return _Source(volume.size, pool=volume.pool or DEFAULT_POOL, volume=volume.id)
             if handles.is_backup(source_id):
                 backup = await self._backups.get(source_id)
                 return _Source(backup.size, backup=backup.id)
             found = await self._local.get(source_id)
-            return _Source(found.size, poolset=found.poolset or DEFAULT_POOLSET, volume=found.volume_id, sn=found.sn)
+            return _Source(found.size, pool=found.pool or DEFAULT_POOL, volume=found.volume_id, sn=found.sn)
 
     async def _clone(self, source: _Source, target: mds.CreateVolumeRequest) -> mds.Volume:
         reference = snapshots_pb2.SnapshotRef(volume=mds.VolumeRef(id=source.volume), sn=source.sn)
@@ -112,7 +113,7 @@ class VolumeSources:
         target = backups_pb2.Target(
             path=volume.path,
             size=volume.size,
-            poolset=volume.poolset,
+            pool=volume.pool,
             owner=volume.owner,
             labels=volume.labels,
             throttle=volume.throttle,

@@ -176,8 +176,6 @@ async def _apply_action(
             await client.topology.CreatePool(
                 pb.CreatePoolRequest(
                     name=action.name,
-                    physical_pool=action.name,
-                    poolset="default",
                     replicas=action.replicas,
                     zones=action.zones,
                     copysets=action.copysets,

@@ -41,7 +41,9 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         elif settings.confirm_deletion:
             # The teardown may have started, so nothing must be recreated.
             return plan, layout
-    settings = replace(settings, problems=(*settings.problems, *_self_hosting_problems(layout, observed)))
+    settings = replace(
+        settings, problems=(*settings.problems, *layout.problems, *_self_hosting_problems(layout, observed))
+    )
     context = PlanContext(settings, observed, layout, now)
     hosts = [settings.etcd_host(name) for name in context.membership.names]
     if settings.problems or settings.paused:

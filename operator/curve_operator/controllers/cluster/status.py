@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 
 from curve_operator import names
@@ -31,6 +32,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import META_POOL
 from curve_operator.planning import zone_spread
 from curve_operator.status.publisher import NEGATIVE_CONDITIONS, merge_conditions
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.units import format_size
 
 
@@ -45,6 +47,7 @@ def build_status(
     """Return the new status. `errors` are the messages of the actions that failed in this reconcile."""
     mds = observed.mds
     before = observed.status
+    settings = replace(settings, problems=(*settings.problems, *layout.problems))
     context = PlanContext(settings, observed, layout, now)
     # If the plan is not applied, the status must not record etcd members that were only planned.
     idle = settings.problems or settings.paused or observed.deleting
@@ -53,7 +56,7 @@ def build_status(
     desired = sum(count.desired for count in counts.values())
     running = sum(count.ready for count in counts.values())
     meta_pool_created = bool(before.get("metaPoolCreated") or mds.pool(META_POOL))
-    pool_created = bool(before.get("poolCreated") or mds.pool(settings.storage.pool.name))
+    pool_created = bool(before.get("poolCreated") or mds.pool(DEFAULT_POOL))
     if not settings.storage.enabled:
         pool_created = meta_pool_created
     waiting = [*plan.waiting]
@@ -110,17 +113,7 @@ def build_status(
         ],
         copysets=CopysetCount(total=mds.copysets, healthy=mds.copysets_healthy, available=mds.copysets_available),
         capacity=_capacity(observed),
-        pools=[
-            PoolStatus(
-                name=item.name,
-                replicas=item.replicas,
-                copysets=item.copysets,
-                copysets_healthy=item.copysets_healthy,
-                capacity=format_size(item.capacity),
-                used=format_size(item.used),
-            )
-            for item in mds.pools
-        ],
+        pools=_pools(observed),
         volumes=mds.volumes if mds.known else int(before.get("volumes") or 0),
         store_volumes=len(observed.store_volumes) if mds.known else int(before.get("storeVolumes") or 0),
         filesystems=len(mds.filesystems) if mds.known else int(before.get("filesystems") or 0),
@@ -208,11 +201,27 @@ def _message(settings: ClusterSettings, phase: str, health: str, waiting: list[s
     return f"waiting for {waiting[0]}" if waiting else "the cluster is being created"
 
 
+def _pools(observed: ObservedCluster) -> list[PoolStatus]:
+    # A CEL rule reads from this list which pools exist, so it must outlast an outage of the MDS.
+    if not observed.mds.known:
+        return [PoolStatus.model_validate(item) for item in observed.status.get("pools") or ()]
+    return [
+        PoolStatus(
+            name=item.name,
+            replicas=item.replicas,
+            copysets=item.copysets,
+            copysets_healthy=item.copysets_healthy,
+            capacity=format_size(item.capacity),
+            used=format_size(item.used),
+        )
+        for item in observed.mds.pools
+    ]
+
+
 def _capacity(observed: ObservedCluster) -> Capacity:
     mds = observed.mds
     if not mds.known:
         return Capacity.model_validate(observed.status.get("capacity") or {})
-    # Use the MDS's totals. Pools may share disks, so their sum would be too high.
     usable, used = mds.capacity, mds.used
     return Capacity(
         total_bytes=usable,
@@ -259,6 +268,7 @@ def _disks(
             name=item.name,
             node=item.node,
             path=item.path,
+            pool=item.pool,
             zone=item.zone,
             server=item.server,
             target_zone=item.target_zone,
@@ -284,6 +294,7 @@ def _disk(slot: Slot, observed: ObservedCluster) -> DiskStatus:
         name=slot.name,
         node=slot.node,
         path=slot.disk.path,
+        pool=slot.disk.pool,
         zone=slot.zone,
         server=slot.server,
         target_zone=slot.target_zone,

@@ -81,10 +81,11 @@ class DeleteFilesystem:
 
 @dataclass(frozen=True)
 class CreateVolume:
-    """Create the object store volume of the file system `name`, with `size` bytes."""
+    """Create the object store volume of the file system `name`, with `size` bytes in `pool`."""
 
     name: str
     size: int
+    pool: str
     reason: str
 
 

@@ -14,6 +14,7 @@ from curve_operator.controllers.cluster.parse_spec import report_pruned_fields, 
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.units import GiB, parse_size
 
 PORT = 6900
@@ -68,6 +69,11 @@ class FilesystemSettings:
         host = rf"{names.store_name(self.name)}(?:-([1-9][0-9]*))?(?:\.{self.namespace}(?:\.svc[^:]*)?)?"
         match = re.match(rf"curve://{host}(?:[:/]|$)", location.lower())
         return int(match[1] or 0) if match else None
+
+    @property
+    def pool(self) -> str:
+        """The pool in which the volumes of new stores are created."""
+        return self.spec.object_server.pool or DEFAULT_POOL
 
     @property
     def max_volume_size(self) -> int:

@@ -55,6 +55,8 @@ def plan_volume(
             f"the volume has {format_size(volume.size)}, more than objectServer.size and objectServer.maxSize, and "
             "cannot shrink"
         )
+    if volume.pool != desired.pool:
+        plan.notes.append(f"volume {path} stays in pool {volume.pool}: objectServer.pool applies only to new stores")
     if volume.store_of != desired.name:
         # A volume that a restore has found is only as large as its last written data. Extend it first, because no
         # object server may see it truncated.
@@ -104,7 +106,7 @@ def _plan_missing(
             "Starting", f"volume {path} cannot be created until the chunkserver pool exists: see the cluster's status"
         )
     if not observed.deleting:
-        plan.calls.append(CreateVolume(desired.name, size, "the volume does not exist yet"))
+        plan.calls.append(CreateVolume(desired.name, size, desired.pool, "the volume does not exist yet"))
     return _store_not_ready("Starting", f"volume {path} is being created")
 
 

@@ -73,7 +73,7 @@ async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
         case CreateVolume():
             path = names.store_volume(call.name)
             await service.CreateVolume(
-                pb.CreateVolumeRequest(path=path, size=call.size, labels=labels, create_parents=True)
+                pb.CreateVolumeRequest(path=path, size=call.size, pool=call.pool, labels=labels, create_parents=True)
             )
         case ExtendVolume():
             await service.ExtendVolume(pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=call.id), size=call.size))
@@ -100,4 +100,6 @@ async def _get(mds: MdsClient, reference: pb.VolumeRef) -> pb.Volume | None:
 
 def _volume(item: pb.Volume) -> StoreVolume:
     store_of, data = (item.labels.get(key, "") for key in (VOLUME_LABEL, DATA_LABEL))
-    return StoreVolume(item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms))
+    return StoreVolume(
+        item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms), item.pool
+    )

@@ -9,12 +9,12 @@ from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.units import MiB
 
 
-class PoolConfig(ConfigModel):
-    """The pool of preallocated chunk files."""
+class ChunkFilesConfig(ConfigModel):
+    """The preallocated chunk files."""
 
     size: str | int = Field(
         default="auto",
-        description='Size of the pool: a quantity ("100Gi"), a percentage of the free space at the first start '
+        description='Total size: a quantity ("100Gi"), a percentage of the free space at the first start '
         '("75%"), or "auto" (80%, less the log). The last two leave a fifth of a shared file system free',
     )
     first_batch: int = Field(
@@ -57,7 +57,7 @@ class ScrubConfig(ConfigModel):
 class ChunkServerConfig(DaemonConfig):
     """The configuration file of `curve-chunkserver`."""
 
-    pool: PoolConfig = PoolConfig()
+    chunk_files: ChunkFilesConfig = ChunkFilesConfig()
     scrub: ScrubConfig = ScrubConfig()
     compaction_bandwidth: Size = Field(
         default=64 * MiB,

@@ -81,7 +81,9 @@ class ChunkServer:
 
     async def _open_disk(self) -> None:
         config, daemon = self.config, self.daemon
-        self.pool = ChunkPool(config.data / "pool", config.pool, self._failed_in_thread, log_size=config.log.max_size)
+        self.pool = ChunkPool(
+            config.data / "pool", config.chunk_files, self._failed_in_thread, log_size=config.log.max_size
+        )
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
         self._context = context = CopysetContext(
             self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink
@@ -146,7 +148,7 @@ class ChunkServer:
     def _not_ready_reason(self) -> str | None:
         """Return the reason why the chunkserver is not ready yet, or None."""
         if not self.pool.first_batch_ready:
-            return f"preallocating the chunk pool: {self.pool.status().format_percent}% done"
+            return f"preallocating chunk files: {self.pool.status().format_percent}% done"
         return None
 
     async def stop(self) -> None:

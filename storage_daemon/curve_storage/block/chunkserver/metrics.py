@@ -12,9 +12,11 @@ from curve_storage.telemetry import scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 from curve_storage.units import CHUNK_SIZE
 
-_POOL_FREE = scraped.gauge("curve_chunkserver_pool_free_bytes", "Size of the free chunk files in the pool")
-_POOL_CAPACITY = scraped.gauge("curve_chunkserver_pool_capacity_bytes", "Size of all chunk files, used and free")
-_FORMATTED = scraped.gauge("curve_chunkserver_pool_format_ratio", "Fraction of the chunk pool that is preallocated")
+_POOL_FREE = scraped.gauge("curve_chunkserver_chunk_files_free_bytes", "Size of the free chunk files")
+_POOL_CAPACITY = scraped.gauge("curve_chunkserver_chunk_files_capacity_bytes", "Size of all chunk files, used and free")
+_FORMATTED = scraped.gauge(
+    "curve_chunkserver_chunk_files_format_ratio", "Fraction of the chunk files that are preallocated"
+)
 _DAMAGED = scraped.gauge("curve_chunkserver_copysets_damaged", "Replicas out of service until they are rebuilt")
 _HALTED = scraped.gauge(
     "curve_chunkserver_copysets_halted", "Replicas that apply no entries until this chunkserver is upgraded"

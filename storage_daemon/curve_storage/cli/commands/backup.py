@@ -246,7 +246,7 @@ def restore(
     files: Annotated[
         int | None, typer.Option(min=0, max=MAX_INT64, help="The new directory's limit on files; 0 for none.")
     ] = None,
-    poolset: Annotated[str, typer.Option(help="Poolset that provides the space. Default: the default poolset.")] = "",
+    pool: Annotated[str, typer.Option(help="Pool that provides the space. Default: the default pool.")] = "",
     partial: Annotated[
         bool,
         typer.Option(
@@ -268,7 +268,7 @@ def restore(
         path=path,
         size=parse_size(new_size or 0),
         max_files=files,
-        poolset=poolset,
+        pool=pool,
         labels=parse_labels(label or []),
         encrypted=encrypted,
     )
@@ -342,7 +342,7 @@ def cancel(task: Annotated[str, typer.Argument(help="The task's ID.")], config: 
 
 
 async def copy_volume(config: Path | None, volume: mds_pb2.VolumeRef, sn: int, target: pb.Target) -> pb.Task:
-    """Copy a snapshot, or the volume itself if `sn` is 0, into a new volume of any poolset, and wait for it."""
+    """Copy a snapshot, or the volume itself if `sn` is 0, into a new volume of any pool, and wait for it."""
     async with _connect(config) as client:
         task = await client.rpc.Copy(pb.CopyRequest(volume=volume, sn=sn, target=target))
         return await _follow(client, task.id, f"Copying to {target.path}")

@@ -50,11 +50,11 @@ async def _copy(
     volume, sn = source.volume, 0
     if source.name:
         snapshot = await client.snapshots.Get(source)
-        volume, sn, poolset = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn, snapshot.poolset
+        volume, sn, pool = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn, snapshot.pool
     else:
-        poolset = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume))).volume.poolset
+        pool = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume))).volume.pool
     target = backups_pb2.Target(
-        path=wanted.path, size=wanted.size, poolset=wanted.poolset or poolset, owner=wanted.owner, labels=wanted.labels
+        path=wanted.path, size=wanted.size, pool=wanted.pool or pool, owner=wanted.owner, labels=wanted.labels
     )
     if wanted.HasField("encrypted"):
         target.encrypted = wanted.encrypted
@@ -68,7 +68,7 @@ def clone(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="A snapshot (/db@monday) or a volume (/db).")],
     path: PathArgument,
     size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
-    poolset: Annotated[str, typer.Option(help="Make a full copy in this poolset instead.")] = "",
+    pool: Annotated[str, typer.Option(help="Make a full copy in this pool instead.")] = "",
     encrypted: EncryptedOption = None,
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
@@ -84,7 +84,7 @@ def clone(
         path=path,
         size=parse_size(size) if size else 0,
         owner=owner,
-        poolset=poolset,
+        pool=pool,
         labels=parse_labels(label or []),
         create_parents=parents,
         encrypted=encrypted,
@@ -93,7 +93,7 @@ def clone(
 
     async def work() -> mds_pb2.Volume:
         async with connect_mds(config, _TIMEOUT_SECONDS) as client:
-            if not poolset:
+            if not pool:
                 try:
                     reply: mds_pb2.VolumeReply = await client.snapshots.Clone(
                         snapshots_pb2.CloneRequest(source=ref, target=target)

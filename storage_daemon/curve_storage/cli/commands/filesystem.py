@@ -70,7 +70,7 @@ StoreOption = Annotated[
 ]
 EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server. Default: Amazon S3.")]
 RegionOption = Annotated[str, typer.Option(help="Region of the S3 bucket.")]
-PoolsetOption = Annotated[str, typer.Option(help="Poolset of the metaservers. Default: the default poolset.")]
+PoolOption = Annotated[str, typer.Option(help="Pool of the metaservers. Default: fs_meta.")]
 
 COLUMNS = (
     Column("NAME", lambda r: r["name"]),
@@ -157,7 +157,7 @@ def create(
     region: RegionOption = "",
     ca_file: CaFileOption = None,
     s3_option: S3Option = None,
-    poolset: PoolsetOption = "",
+    pool: PoolOption = "",
     keep: Annotated[
         int,
         typer.Option(
@@ -180,7 +180,7 @@ def create(
 
     async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
         made = await lifecycle.create(
-            cluster, name, store=store, options=given, poolset=poolset, retention=keep, partitions=partitions,
+            cluster, name, store=store, options=given, pool=pool, retention=keep, partitions=partitions,
             encrypted=encrypted,
         )  # fmt: skip
         return made, await _stored_options(cluster, name)

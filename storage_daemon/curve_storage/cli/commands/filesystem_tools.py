@@ -22,7 +22,7 @@ from curve_storage.cli.commands import object_store
 from curve_storage.cli.commands.filesystem import (
     EndpointOption,
     NameArgument,
-    PoolsetOption,
+    PoolOption,
     RegionOption,
     StoreOption,
     run_on_cluster,
@@ -98,7 +98,7 @@ def import_(
     region: RegionOption = "",
     ca_file: CaFileOption = None,
     s3_option: S3Option = None,
-    poolset: PoolsetOption = "",
+    pool: PoolOption = "",
     config: ConfigOption = None,
 ) -> None:
     """Create a new file system from a dump file, and copy the objects that the dump refers to.
@@ -122,9 +122,7 @@ def import_(
                 sources.append(open_store(location or "/" * each.startswith("/"), prefix, options(each)))
             given = options(store)
             with stored_options_only():
-                return await dumps.restore(
-                    cluster, name, file, sources=sources, store=store, options=given, poolset=poolset
-                )
+                return await dumps.restore(cluster, name, file, sources=sources, store=store, options=given, pool=pool)
 
     def options(location: str) -> dict[str, str]:
         return store_options(location, endpoint, region, ca_file, s3_option)

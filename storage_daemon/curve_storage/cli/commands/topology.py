@@ -28,13 +28,14 @@ POOL_CREATE_TIMEOUT = 60.0
 SERVER_COLUMNS = (
     Column("SERVER", lambda r: r["name"]),
     Column("ZONE", lambda r: r["zone"]),
-    Column("PHYSICAL POOL", lambda r: r["physical_pool"]),
+    Column("POOLS", lambda r: ", ".join(sorted(r["pools"]))),
     Column("CHUNKSERVERS", lambda r: _online(r["online"], r["chunkservers"]), right=True),
     Column("METASERVERS", lambda r: _online(r["metaservers_online"], r["metaservers"]), right=True),
 )
 CHUNKSERVER_COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
     Column("KIND", lambda r: "metaserver" if r["kind"] == "meta" else "chunkserver"),
+    Column("POOL", lambda r: r["pool"]),
     Column("ADDRESS", lambda r: r["address"]),
     Column("SERVER", lambda r: r["server"]),
     Column("ZONE", lambda r: r["zone"]),
@@ -90,7 +91,7 @@ def list_servers(config: ConfigOption = None, output: OutputOption = Format.TABL
 
 @chunkservers.command("list")
 def list_chunkservers(
-    physical_pool: Annotated[str, typer.Option("--physical-pool", help="List only this physical pool.")] = "",
+    pool: Annotated[str, typer.Option(help="List only the disks of this pool.")] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -101,7 +102,7 @@ def list_chunkservers(
 
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
-            request = mds_pb2.ListChunkServersRequest(physical_pool=physical_pool)
+            request = mds_pb2.ListChunkServersRequest(pool=pool)
             return [message_to_dict(one) for one in (await client.topology.ListChunkServers(request)).chunkservers]
 
     show_rows(run(work()), CHUNKSERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
@@ -168,14 +169,12 @@ def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE)
         async with connect_mds(config) as client:
             return [message_to_dict(one) for one in (await client.topology.ListPools(mds_pb2.Empty())).pools]
 
-    show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create NAME")
+    show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create default")
 
 
 @pools.command("create")
 def create_pool(
     name: Annotated[str, typer.Argument(help="Name of the pool.")],
-    physical_pool: Annotated[str, typer.Option("--physical-pool", help="Group of chunkservers to use.")] = "default",
-    poolset: Annotated[str, typer.Option(help="Poolset to which the pool belongs.")] = "default",
     replicas: Annotated[int, typer.Option(help="Number of replicas of each chunk.")] = 3,
     copysets: Annotated[
         int, typer.Option(help="Fixed number of copysets. With 0, it grows with the number of chunkservers.")
@@ -190,7 +189,7 @@ def create_pool(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a pool from the chunkservers that are online. Safe to repeat."""
+    """Create a pool from the online daemons whose configuration has this name in `pool`. Safe to repeat."""
     if min(replicas, copysets, scatter_width, zones) < 0:
         raise InvalidArgument(
             "cannot create the pool: a numeric option is negative",
@@ -199,8 +198,6 @@ def create_pool(
         )
     request = mds_pb2.CreatePoolRequest(
         name=name,
-        physical_pool=physical_pool,
-        poolset=poolset,
         replicas=replicas,
         copysets=copysets,
         scatter_width=scatter_width,
@@ -217,7 +214,7 @@ def create_pool(
 
 @pools.command("delete")
 def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], config: ConfigOption = None) -> None:
-    """Delete a pool that holds no data and whose capacity no volume needs. Safe to repeat."""
+    """Delete a pool that has no volumes or file systems. Safe to repeat."""
 
     async def work() -> None:
         async with connect_mds(config) as client:

@@ -10,6 +10,7 @@ from curve_storage.diagnosis.catalog import claim_finding, make_finding
 from curve_storage.diagnosis.kube import Attachment, Claim, Kubernetes, Pod, StorageClass
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
+from curve_storage.pool_names import DEFAULT_POOL
 from curve_storage.units import format_size
 
 _STARTUP_SECONDS: Final = 60
@@ -105,11 +106,11 @@ class _ClaimChecker:
         if filesystem := storage_class.parameters.get("filesystem"):
             yield from self._check_filesystem(filesystem)
         elif "pools" not in self._unknown:
-            poolset = storage_class.parameters.get("poolset", "default")
-            if poolset not in self._state.largest_volume:
-                yield "poolset_missing", f"class {storage_class.name} uses the poolset {poolset}"
-            elif claim.size > self._state.largest_volume[poolset]:
-                yield "capacity_exhausted", f"{format_size(claim.size)} does not fit into the poolset {poolset}"
+            pool = storage_class.parameters.get("pool") or DEFAULT_POOL
+            if pool not in self._state.largest_volume:
+                yield "pool_missing", f"class {storage_class.name} uses the pool {pool}"
+            elif claim.size > self._state.largest_volume[pool]:
+                yield "capacity_exhausted", f"{format_size(claim.size)} does not fit into the pool {pool}"
 
     def _check_filesystem(self, name: str) -> _Problems:
         if name not in self._filesystems and "filesystems" not in self._unknown:

@@ -91,8 +91,8 @@ def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Fin
         total = sync * loads[disk.id].syncs * (state.time - before.time)
         if sync < _SLOW_SYNC_SECONDS or total < _MIN_SYNC_TOTAL_SECONDS:
             continue
-        place = (disk.kind, disk.physical_pool)
-        peers = [each for peer, each in measured if peer is not disk and (peer.kind, peer.physical_pool) == place]
+        place = (disk.kind, disk.pool)
+        peers = [each for peer, each in measured if peer is not disk and (peer.kind, peer.pool) == place]
         if peers and sync >= _SLOW_SYNC_FACTOR * (usual := median_low(peers)):
             evidence = f"a sync takes {format_latency(sync)} on {disk}, and {format_latency(usual)} on its peers"
             yield make_finding("disk_slow", f"disk/{disk.id}", evidence, state.volumes_on_disk(disk.id))

@@ -183,7 +183,7 @@ async def restore(
     sources: Sequence[ObjectStore],
     store: str,
     options: Mapping[str, str],
-    poolset: str = "",
+    pool: str = "",
 ) -> list[str]:
     """Create a file system from a dump, and copy its objects from `sources` into a single store.
 
@@ -219,7 +219,7 @@ async def restore(
                     await admin.commit(table)
 
         await lifecycle.create(
-            cluster, name, store=store, options=options, poolset=poolset, partitions=len(partitions),
+            cluster, name, store=store, options=options, pool=pool, partitions=len(partitions),
             encrypted=encrypted, key_record=key_record, fill=fill,
         )  # fmt: skip
         paths = (found for each in partitions for found in consistency.find_paths(each, incomplete).values())

@@ -106,7 +106,7 @@ async def create(
     *,
     store: str,
     options: Mapping[str, str],
-    poolset: str = "",
+    pool: str = "",
     retention: int = DEFAULT_RETENTION,
     partitions: int = 1,
     encrypted: bool = False,
@@ -119,7 +119,7 @@ async def create(
     adds. Raises CurveError. If the object store does not work, the creation is rolled back.
     """
     service = cluster.mds.filesystems
-    request = pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset, partitions=partitions)
+    request = pb.CreateRequest(name=name, store=store, store_options=options, pool=pool, partitions=partitions)
     request.encrypted, request.key_record = encrypted, key_record
     access = await service.Create(request)
     filesystem = access.filesystem

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from curve_storage.config import Size
+from curve_storage.pool_names import DEFAULT_META_POOL, POOL_NAME_PATTERN
 from curve_storage.replica_server.config import DaemonConfig, LogConfig
 from curve_storage.units import GiB, MiB
 
@@ -14,6 +15,7 @@ class MetaServerConfig(DaemonConfig):
 
     listen: str = "0.0.0.0:6800"
     http: str = "0.0.0.0:6801"
+    pool: str = Field(default=DEFAULT_META_POOL, pattern=POOL_NAME_PATTERN)
     log: LogConfig = LogConfig(segment_size=16 * MiB, max_size=256 * MiB)
     cache_size: Size = Field(
         default=256 * MiB, ge=MiB, description="memory for caching metadata that was read from the disk"

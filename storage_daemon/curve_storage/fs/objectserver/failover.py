@@ -262,7 +262,7 @@ class FailoverBackend:
 
     async def _grow(self) -> None:
         if (term := self._current_term()) is not None and self._attachment.id:
-            await self._growth.check(term.volume, self._attachment.poolset, term.objects)
+            await self._growth.check(term.volume, self._attachment.pool, term.objects)
 
     async def _get_volume(self, timeout: float) -> pb.Volume:
         reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)

@@ -1,4 +1,4 @@
-"""Extend the volume of an object store before it is full, as far as its size limit and its poolset allow."""
+"""Extend the volume of an object store before it is full, as far as its size limit and its pool allow."""
 
 from __future__ import annotations
 
@@ -18,33 +18,28 @@ GROW_BELOW_FREE: Final = 0.3
 _EXHAUSTED_BELOW_FREE: Final = 0.05
 """The share of free space below which offline disks no longer count towards the size that a store can reach."""
 _REFRESH_SECONDS: Final = 10.0
-"""Seconds between queries for the poolset's free space, and between attempts after a failure."""
+"""Seconds between queries for the pool's free space, and between attempts after a failure."""
 _MDS_TIMEOUT: Final = 10.0
 
 log = logs.get("objectserver")
 
 
-def reachable_size(
-    size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply, *, with_offline: bool = False
-) -> int:
+def reachable_size(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply, *, with_offline: bool = False) -> int:
     """Return the size in bytes to which a volume of `size` bytes can be extended now, or once all disks are online."""
-    found = next((each for each in pools.poolsets if each.name == poolset), pb.Poolset())
+    found = next((each for each in pools.pools if each.name == pool), pb.Pool())
     unprovisioned = max(found.left, found.left_with_offline) if with_offline else found.left
-    # An over-provisioned poolset promises more than its disks hold, and writes to full disks block instead of failing.
-    unused = sum(
-        each.capacity - each.used for each in pools.pools if each.poolset == poolset and each.kind != pb.POOL_KIND_META
-    )
-    unused += found.offline if with_offline else 0
+    # An over-provisioned pool promises more than its disks hold, and writes to full disks block instead of failing.
+    unused = found.capacity - found.used + (found.offline if with_offline else 0)
     return size + max(0, min(max_size - size, unprovisioned, unused)) // GiB * GiB
 
 
-def reported_limit(size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply, space: StoreSpace) -> int:
+def reported_limit(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply, space: StoreSpace) -> int:
     """Return the size in bytes from which the shares of the trash and the store's reserved space are calculated.
 
     Offline disks do not lower it, unless the store is about to refuse objects, so that trash must be purged.
     """
     with_offline = space.free >= space.total * _EXHAUSTED_BELOW_FREE
-    return reachable_size(size, max_size, poolset, pools, with_offline=with_offline)
+    return reachable_size(size, max_size, pool, pools, with_offline=with_offline)
 
 
 def next_size(size: int, limit: int, space: StoreSpace) -> int:
@@ -70,7 +65,7 @@ class VolumeGrowth:
         """Assume that a store can grow until `check` finds out, so that no trash is purged in the meantime."""
         objects.growth_limit, self._refresh_at = self._max_size, 0.0
 
-    async def check(self, volume: BlockVolume, poolset: str, objects: VolumeObjectStore) -> None:
+    async def check(self, volume: BlockVolume, pool: str, objects: VolumeObjectStore) -> None:
         """Extend the volume if it is short of space, and update the store's `growth_limit`. Failures are logged."""
         if volume.size >= self._max_size:
             return
@@ -81,8 +76,8 @@ class VolumeGrowth:
                 return
             self._refresh_at = now + _REFRESH_SECONDS
             pools = await mds.topology.ListPools(pb.Empty(), timeout=_MDS_TIMEOUT)
-            self._reachable = reachable_size(size, self._max_size, poolset, pools)
-            limit = reported_limit(size, self._max_size, poolset, pools, space)
+            self._reachable = reachable_size(size, self._max_size, pool, pools)
+            limit = reported_limit(size, self._max_size, pool, pools, space)
             if (target := next_size(size, self._reachable, space)) > size:
                 request = pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=volume.volume_id), size=target)
                 await mds.namespace.ExtendVolume(request, timeout=_MDS_TIMEOUT)
@@ -90,7 +85,7 @@ class VolumeGrowth:
                 self._extensions.inc()
                 log.info("extended the object store volume", volume=volume.path, size=target)
             elif limit == size != objects.growth_limit:
-                log.warning("the object store volume cannot grow because its poolset is full", volume=volume.path)
+                log.warning("the object store volume cannot grow because its pool is full", volume=volume.path)
             objects.growth_limit = limit
         except CurveError as error:
             # A store that reports that it cannot grow has its trash purged, which an MDS outage must not cause.

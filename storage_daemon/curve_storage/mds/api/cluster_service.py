@@ -33,8 +33,7 @@ class TopologyService(Service, rpc.TopologyServicer):
             address=request.address,
             server=request.server,
             zone=request.zone,
-            physical_pool=request.physical_pool,
-            poolset=request.poolset,
+            pool=request.pool,
             disk_type=request.disk_type,
             disk_path=request.disk_path,
             capacity=request.capacity,
@@ -63,8 +62,6 @@ class TopologyService(Service, rpc.TopologyServicer):
         pool = await term.run(
             term.topology.create_pool(
                 request.name,
-                physical_pool=request.physical_pool,
-                poolset=request.poolset,
                 replicas=request.replicas,
                 copysets=request.copysets,
                 scatter_width=request.scatter_width,
@@ -84,7 +81,7 @@ class TopologyService(Service, rpc.TopologyServicer):
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
         mds_context = self._leadership.term().context
-        return pb.ListPoolsReply(pools=convert.pools(mds_context), poolsets=convert.poolsets(mds_context))
+        return pb.ListPoolsReply(pools=convert.pools(mds_context))
 
     async def ListServers(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListServersReply:
         return pb.ListServersReply(servers=convert.servers(self._leadership.term().context))
@@ -93,12 +90,12 @@ class TopologyService(Service, rpc.TopologyServicer):
         self, request: pb.ListChunkServersRequest, context: Context[Any, Any]
     ) -> pb.ListChunkServersReply:
         mds_context = self._leadership.term().context
-        wanted = request.physical_pool
+        wanted = request.pool
         return pb.ListChunkServersReply(
             chunkservers=[
                 convert.chunkserver(mds_context, record)
                 for _, record in sorted(mds_context.tables.chunkservers.items())
-                if not wanted or record.physical_pool == wanted
+                if not wanted or record.pool == wanted
             ]
         )
 
@@ -209,9 +206,7 @@ class AdminService(Service, rpc.AdminServicer):
         meta = [c for c in in_use if c.kind == pb.POOL_KIND_META]
         block_online = [c.id for c in block if c.online == pb.ONLINE_STATE_ONLINE]
         pools = convert.pools(mds_context)
-        capacity, used = mds_context.space_of(
-            mds_context.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK
-        )
+        block_pools = [p for p in pools if p.kind == pb.POOL_KIND_BLOCK]
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.
         kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.trashed())
@@ -229,8 +224,8 @@ class AdminService(Service, rpc.AdminServicer):
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
             volumes=len(volumes) + kept_for_snapshots,
-            capacity=capacity,
-            used=used,
+            capacity=sum(p.capacity for p in block_pools),
+            used=sum(p.used for p in block_pools),
             versions=sorted({c.version for c in in_use if c.version}),
             operators_running=len(mds_context.operations.running),
             volume_bytes=sum(mds_context.tables.live_bytes.values()),

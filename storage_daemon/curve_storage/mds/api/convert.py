@@ -51,7 +51,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         created_ms=entry.created_ms,
         segment_size=0 if entry.directory else SEGMENT_SIZE,
         chunk_size=0 if entry.directory else CHUNK_SIZE,
-        poolset=entry.poolset,
+        pool=entry.pool,
         allocated=context.tables.allocated(entry.id),
         space=_volume_space(context, entry),
         labels=entry.labels,
@@ -159,7 +159,7 @@ def chunkserver(context: MdsContext, record: ChunkServerRecord) -> pb.ChunkServe
         address=record.address,
         server=record.server,
         zone=record.zone,
-        physical_pool=record.physical_pool,
+        pool=record.pool,
         online=cast("pb.OnlineState.ValueType", online.value),
         disk=cast("pb.DiskState.ValueType", state.beat.disk.value if state else 0),
         admin=cast("pb.AdminState.ValueType", record.admin),
@@ -197,44 +197,30 @@ def _count_unhealthy(context: MdsContext) -> Tally[int]:
     return found
 
 
-def poolsets(context: MdsContext) -> list[pb.Poolset]:
-    """Describe each poolset that has a block pool, with its free space and the largest volume that fits."""
-    config = context.config
-    found = []
-    for name in sorted({record.poolset for record in context.block_pools()}):
-        left = context.unprovisioned_bytes(name)
-        largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
-        found.append(
-            pb.Poolset(
-                name=name,
-                left=left,
-                largest_volume=largest if largest >= config.min_volume_size else 0,
-                offline=max(0, context.installed_capacity(name) - context.poolset_capacity(name)),
-                left_with_offline=context.unprovisioned_bytes(name, with_offline=True),
-            )
-        )
-    return found
-
-
 def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
     copysets = len(context.tables.pool_copysets.get(record.id, ()))
     members = context.members_of_pool(record)
-    used = sum(context.disk_usage(member)[1] for member in members)
-    return pb.Pool(
+    described = pb.Pool(
         id=record.id,
         name=record.name,
-        physical_pool=record.physical_pool,
-        poolset=record.poolset,
         replicas=record.replicas,
         copysets=copysets,
         scatter_width=min(map(context.scatter_width, members), default=0),
         capacity=context.pool_capacity(record),
         allocated=context.tables.allocated_in(record.id),
-        used=used // record.replicas,
+        used=context.pool_used(record),
         copysets_healthy=copysets - unhealthy,
         copysets_crowded=sum(pool == record.id for pool, _ in context.tables.zone_violations),
         kind=cast("pb.PoolKind.ValueType", record.kind),
     )
+    if record.kind == BLOCK and context.is_open(record):
+        config, left = context.config, context.unprovisioned_bytes(record.name)
+        largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
+        described.left = left
+        described.largest_volume = largest if largest >= config.min_volume_size else 0
+        described.offline = max(0, context.installed_capacity(record.name) - described.capacity)
+        described.left_with_offline = context.unprovisioned_bytes(record.name, with_offline=True)
+    return described
 
 
 async def copysets(context: MdsContext, keys: list[CopysetKey], *, only_unhealthy: bool = False) -> pb.GetCopysetsReply:
@@ -267,10 +253,9 @@ def servers(context: MdsContext) -> list[pb.ServerInfo]:
     for record in context.tables.chunkservers.values():
         if record.admin == RETIRED:
             continue
-        info = found.setdefault(
-            (record.physical_pool, record.server),
-            pb.ServerInfo(name=record.server, zone=record.zone, physical_pool=record.physical_pool),
-        )
+        info = found.setdefault((record.server, record.zone), pb.ServerInfo(name=record.server, zone=record.zone))
+        if record.pool not in info.pools:
+            info.pools.append(record.pool)
         is_online = context.monitor.online(record.id, now) is OnlineState.ONLINE
         if record.kind == BLOCK:
             info.chunkservers += 1
@@ -407,7 +392,7 @@ async def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: f
             opened = shared.opened if shared else entry.read_only_attach or entry.generation > 0
             if holder.silent >= silent or not opened:
                 by = shared.by if shared else attached_by(entry)
-                node.volumes.add(id=entry.id, epoch=entry.epoch_of(name), opened=opened, by=by, poolset=entry.poolset)
+                node.volumes.add(id=entry.id, epoch=entry.epoch_of(name), opened=opened, by=by, pool=entry.pool)
         for mount in holder.mounts:
             # A file system that a restore has discovered has no record until an administrator adopts it.
             record = context.tables.filesystems.get(mount.filesystem)

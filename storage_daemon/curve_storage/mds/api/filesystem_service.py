@@ -72,7 +72,7 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.Access:
         term = await self._confirmed_term(context)
         work = term.filesystems.create(
-            request.name, request.store, request.store_options, request.poolset, request.partitions or 1,
+            request.name, request.store, request.store_options, request.pool, request.partitions or 1,
             encrypted=request.encrypted, key_record=request.key_record,
         )  # fmt: skip
         return build_access(term, await term.run(work))

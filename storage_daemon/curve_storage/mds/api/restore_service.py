@@ -48,7 +48,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 volume.path,
                 volume.size,
                 owner=volume.owner,
-                poolset=volume.poolset,
+                pool=volume.pool,
                 labels=dict(volume.labels),
                 iops=volume.throttle.iops,
                 bytes_per_second=volume.throttle.bytes_per_second,

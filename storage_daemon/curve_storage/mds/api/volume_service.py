@@ -55,7 +55,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 request.path,
                 request.size,
                 owner=request.owner,
-                poolset=request.poolset,
+                pool=request.pool,
                 labels=dict(request.labels),
                 iops=request.throttle.iops,
                 bytes_per_second=request.throttle.bytes_per_second,

@@ -31,7 +31,7 @@ from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.keyring import KEY_BYTES
-from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.state import key_records, restore_findings
@@ -39,6 +39,7 @@ from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.objectstore import location
+from curve_storage.pool_names import DEFAULT_META_POOL
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import scope
 
@@ -91,7 +92,7 @@ class FilesystemRegistry:
         return context.signer.sign(scope(SCOPE, filesystem), epoch=epoch, rights=rights, expires=expires)
 
     async def create(
-        self, name: str, store: str, options: Mapping[str, str], poolset: str, partitions: int = 1,
+        self, name: str, store: str, options: Mapping[str, str], pool: str, partitions: int = 1,
         *, encrypted: bool = False, key_record: bytes = b"",
     ) -> FilesystemRecord:  # fmt: skip
         """Begin creating a file system, or return the existing one with the same name, object store and encryption.
@@ -137,7 +138,7 @@ class FilesystemRegistry:
                 return known
             if known is None:
                 data_key = self._new_data_key(name, key_record) if encrypted else None
-                copysets = self._place_partitions(poolset or DEFAULT_POOLSET, (), partitions)
+                copysets = self._place_partitions(pool or DEFAULT_META_POOL, (), partitions)
                 with self._allocating_in(copysets):
                     filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.next_epoch(0))
                 prefix = f"{name}-{context.rng.getrandbits(64):016x}"
@@ -254,8 +255,8 @@ class FilesystemRegistry:
         """
         async with self._lock:
             record = self._get_ready(filesystem_id)
-            poolset = self._context.tables.pools[record.partitions[0][0]].poolset
-            copysets = self._place_partitions(poolset, record.partitions, count)
+            pool = self._context.tables.pools[record.partitions[0][0]].name
+            copysets = self._place_partitions(pool, record.partitions, count)
             if added := len(copysets) - len(record.partitions):
                 record = replace(record, partitions=copysets, pending_partitions=record.pending_partitions + added)
                 with self._allocating_in(copysets):
@@ -285,25 +286,23 @@ class FilesystemRegistry:
             stack.enter_context(self._context.allocating_in(pool))
         return stack
 
-    def _place_partitions(self, poolset: str, copysets: tuple[CopysetKey, ...], count: int) -> tuple[CopysetKey, ...]:
-        """Extend the copysets of a file system's partitions to `count`, with metaserver copysets of the poolset."""
+    def _place_partitions(self, pool: str, copysets: tuple[CopysetKey, ...], count: int) -> tuple[CopysetKey, ...]:
+        """Extend the copysets of a file system's partitions to `count`, with metaserver copysets of the pool."""
         if not 1 <= count <= MAX_PARTITIONS:
             raise InvalidArgument(
                 f"a file system cannot have {count} metadata partitions", todo=f"Use 1 to {MAX_PARTITIONS} in total"
             )
         tables = self._context.tables
-        pools = [
-            p.id for p in tables.pools.values() if p.kind == META and self._context.is_open(p) and p.poolset == poolset
-        ]
-        if not pools:
+        found = self._context.find_pool(pool, META)
+        if found is None:
             raise FailedPrecondition(
-                f"there is no pool of metaservers in poolset {poolset!r}",
-                todo="Start metaservers and run `curve pool create --kind meta`. In a playground, run `curve "
+                f"there is no pool of metaservers with the name {pool!r}",
+                todo=f"Start metaservers and run `curve pool create {pool} --kind meta`. In a playground, run `curve "
                 "playground up --files`",
             )
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
         views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
-        candidates = [views[key] for pool in pools for key in tables.pool_copysets[pool]]
+        candidates = [views[key] for key in tables.pool_copysets[found.id]]
         while len(copysets) < count:
             copysets += (placement.choose_copyset(candidates, copysets, used),)
         return copysets

@@ -58,10 +58,19 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
             copyset = CopysetRecord(pool=key[0], id=key[1], members=members, epoch=report.epoch, established=True)
             by_pool.setdefault(key[0], []).append(copyset)
     records: list[EtcdRecord] = []
-    for pool_id, copysets in by_pool.items():
-        pool = tables.pools.get(pool_id)
-        if pool is None:
-            pool = _pool(tables, pool_id, copysets, monitor.leaders[pool_id, copysets[0].id].leader)
+    pools = dict(tables.pools)
+    for pool_id in by_pool.keys() - pools.keys():
+        leader = monitor.leaders[pool_id, by_pool[pool_id][0].id].leader
+        pools[pool_id] = _pool(tables, pool_id, by_pool[pool_id], leader)
+    # A name is reused only after its pool has been deleted, so it belongs to the pool with the highest ID.
+    newest = {pools[pool_id].name: pool_id for pool_id in sorted(pools)}
+    for pool_id, pool in sorted(pools.items()):
+        copysets = by_pool.get(pool_id, [])
+        if newest[pool.name] != pool_id:
+            pool = replace(pool, name=f"deleted-{pool_id}")
+        elif not copysets:
+            continue
+        if pool_id not in tables.pools:
             records.append(restore_findings.pool_found(pool_id, pool.name))
         count = len(tables.pool_copysets.get(pool_id, ())) + len(copysets)
         whole = pool.complete or count >= pool.copysets
@@ -74,6 +83,6 @@ def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: i
     replicas = Counter(len(each.members) for each in copysets).most_common(1)[0][0]
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(
-        id=pool_id, name=f"found-{pool_id}", physical_pool=one.physical_pool, poolset=one.poolset, replicas=replicas,
+        id=pool_id, name=one.pool, replicas=replicas,
         copysets=0, scatter_width=0, zones=min(zones, replicas), kind=one.kind, grows=True,
     )  # fmt: skip

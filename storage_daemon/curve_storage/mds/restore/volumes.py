@@ -30,8 +30,8 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
     if volume in tables.entries:
         return VolumeFacts.of(tables, tables.entries[volume])
     for parts in traces.found.values():
-        poolset = tables.pools[min(parts)[0]].poolset
-        return VolumeFacts(EntryRecord(id=volume, parent=ROOT_ID, name="", poolset=poolset), "", [], [])
+        pool = tables.pools[min(parts)[0]].name
+        return VolumeFacts(EntryRecord(id=volume, parent=ROOT_ID, name="", pool=pool), "", [], [])
     return None
 
 

@@ -113,7 +113,7 @@ def balance(view: ClusterView, tolerance: float, turn: int = 0) -> list[Step]:
     3. Each disk has copysets in proportion to its share, so that it also gets its share of new data.
 
     Every move brings one goal closer and sets no earlier one back, so replicas cannot move in circles. Each chunkserver
-    gives up one replica at a time, and nothing is moved while a copyset in the same physical pool lacks a replica.
+    gives up one replica at a time, and nothing is moved while a copyset in the same pool lacks a replica.
 
     A run examines a limited number of chunkservers. `turn` counts the runs, so that each examines different ones.
     """
@@ -131,7 +131,7 @@ def find_incomplete(view: ClusterView) -> list[CopysetView]:
 
 
 class _Balancer:
-    """Plans the moves of one run of `balance` in one physical pool."""
+    """Plans the moves of one run of `balance` in one pool."""
 
     def __init__(self, view: ClusterView, place: Place, shares: Mapping[int, float], tolerance: float, turn: int):
         self._view, self._place, self._shares, self._turn = view, place, shares, turn

@@ -1,6 +1,6 @@
 """Decide whether a clone may share its source's data, or must be a full copy. This module performs no I/O.
 
-A clone writes to the disks of its source, so the space of the poolset says little about whether it fits. It also keeps
+A clone writes to the disks of its source, so the space of the pool says little about whether it fits. It also keeps
 every snapshot in its chain alive, and reads through all of them.
 """
 
@@ -51,7 +51,7 @@ def may_grow(context: MdsContext, entry: EntryRecord) -> bool:
 
     A deleted volume is not charged its size, so the copy must fit into its tenant's limit for deleted volumes.
     """
-    totals = context.ledger.totals(entry.poolset, tenant_of(entry.owner, entry.labels))
+    totals = context.ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
     return entry.parent != TRASH_ID or totals.kept <= totals.limit
 
 
@@ -80,12 +80,12 @@ def check_disks(
         admitted: The same for other clones that have been admitted, but have no segments yet.
     """
     tables, factor = context.tables, context.config.over_provisioning
-    pools = [pool.id for pool in context.pools_of(source.poolset)]
+    pool = context.require_pool(source.pool).id
     # The first clone of a deleted volume takes the place of that volume, whose data is on the disks already.
     is_successor = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
     for disk, size in sorted(needed.items()):
         # A full copy could not avoid a disk that is in every copyset.
-        if all(tables.members_in[pool][disk] == len(tables.pool_copysets[pool]) for pool in pools):
+        if tables.members_in[pool][disk] == len(tables.pool_copysets[pool]):
             continue
         capacity, used = context.disk_usage(disk)
         room = int(capacity * factor) - tables.allocated_on(disk)
@@ -101,5 +101,5 @@ def _refusal(reason: str, source: EntryRecord, where: str) -> FullCopyRequired:
     return FullCopyRequired(
         f"the clone cannot share the data of its source: {reason}",
         where=where,
-        todo=f"Make a full copy instead: curve volume clone SOURCE PATH --poolset {source.poolset}",
+        todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {source.pool}",
     )

@@ -53,12 +53,12 @@ SEGMENTS_PER_ROUND = 256
 
 @dataclass(frozen=True, slots=True)
 class CloneTarget:
-    """The volume to create. A size of 0, an empty poolset and an encryption of None mean those of the source."""
+    """The volume to create. A size of 0, an empty pool and an encryption of None mean those of the source."""
 
     path: str
     size: int = 0
     owner: str = ""
-    poolset: str = ""
+    pool: str = ""
     labels: dict[str, str] = field(default_factory=dict)
     iops: int = 0
     bytes_per_second: int = 0
@@ -128,12 +128,12 @@ class Clones:
             entry.origin is not None
             and (entry.origin.volume, entry.origin.sn, entry.owner) == (volume, sn, target.owner)
             and target.size in (0, entry.size)
-            and target.poolset in ("", entry.poolset)
+            and target.pool in ("", entry.pool)
             and target.has_encryption_of(entry)
         ):
             return entry
         raise AlreadyExists(
-            "cannot create the clone: the path exists with another source, size, poolset, encryption or owner",
+            "cannot create the clone: the path exists with another source, size, pool, encryption or owner",
             where=target.path,
             todo="Choose another path, or delete that volume first",
         )
@@ -143,7 +143,7 @@ class Clones:
         snapshot = self._snapshots.find("", volume, sn) if sn else None
         source = tables.entries[volume] if snapshot else self._namespace.find_complete_volume(volume)
         origin = Origin(volume, sn, tables.snapshot_name(snapshot) if snapshot else tables.path(source))
-        size = self._check_target(target, source.poolset, (snapshot or source).size)
+        size = self._check_target(target, source.pool, (snapshot or source).size)
         if not target.has_encryption_of(source):
             raise FullCopyRequired(
                 f"the source is {'not ' if target.encrypted else ''}encrypted, so the new volume cannot share its data",
@@ -152,7 +152,7 @@ class Clones:
             )
         names = paths.split_new(target.path)
         inherited = context.ledger.inheritance(volume, (snapshot or source).size)
-        with context.reserve_space(source.poolset, size, tenant_of(target.owner, target.labels), inherited=inherited):
+        with context.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")
@@ -163,7 +163,7 @@ class Clones:
             await self._facts.record(volume, timeout)
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
-                size=size, poolset=source.poolset, labels=target.labels, iops=target.iops,
+                size=size, pool=source.pool, labels=target.labels, iops=target.iops,
                 bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin, data_key=source.data_key,
             )  # fmt: skip
             entry = await self._with_pending_clone(entry, snapshot)
@@ -184,13 +184,13 @@ class Clones:
         admission.check_disks(self._context, source, needed, self._admitted.values(), path)
         self._admitted[path] = needed
 
-    def _check_target(self, target: CloneTarget, poolset: str, source_size: int) -> int:
+    def _check_target(self, target: CloneTarget, pool: str, source_size: int) -> int:
         """Return the size of the clone, or raise an error if the target does not suit the source."""
-        if target.poolset not in ("", poolset):
+        if target.pool not in ("", pool):
             raise InvalidArgument(
-                f"cannot create the clone in poolset {target.poolset}: its source is in poolset {poolset}",
+                f"cannot create the clone in pool {target.pool}: its source is in pool {pool}",
                 where=target.path,
-                todo=f"Make a full copy instead: curve volume clone SOURCE PATH --poolset {target.poolset}",
+                todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {target.pool}",
             )
         size = target.size or source_size
         if size < source_size:

@@ -84,19 +84,17 @@ class SpaceMeter:
 
     def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
         context, ledger = self._context, self._context.ledger
-        nearly_full: defaultdict[str, set[int]] = defaultdict(set)
-        for pool in context.block_pools():
-            for disk in context.members_of_pool(pool):
-                if used_fractions.get(disk, 0) > RESERVED_ABOVE:
-                    nearly_full[pool.poolset].add(disk)
         volumes: list[int] = []
         reserved: set[int] = set()
-        for poolset, disks in sorted(nearly_full.items()):
-            capacity, charged = context.installed_capacity(poolset), ledger.totals(poolset).charged
-            if not 0 < capacity < charged or not (excess := ledger.excess_over_size(poolset)):
+        for pool in context.block_pools():
+            disks = {disk for disk in context.members_of_pool(pool) if used_fractions.get(disk, 0) > RESERVED_ABOVE}
+            if not disks:
+                continue
+            capacity, charged = context.installed_capacity(pool.name), ledger.totals(pool.name).charged
+            if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
             # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
-            _, purgeable = trash.choose_to_purge(ledger, poolset, capacity, charged)
+            _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}
             if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
@@ -107,7 +105,7 @@ class SpaceMeter:
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
         context, tables = self._context, self._tables
-        has_estimates = any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools())
+        has_estimates = any(context.ledger.totals(pool.name).estimates for pool in context.block_pools())
         # In both cases, requests may be waiting for the next measurement.
         if has_estimates or context.space_reserve.volumes:
             return _MEASURE_EVERY_SECONDS
@@ -210,12 +208,12 @@ class SpaceMeter:
         snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
         if not for_backup:
             self._check_deleted_volumes(entry, name)
-            self._check_poolset(entry, name, own)
+            self._check_pool(entry, name, own)
 
     def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
         """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
         tenant = tenant_of(entry.owner, entry.labels)
-        totals = self._context.ledger.totals(entry.poolset, tenant)
+        totals = self._context.ledger.totals(entry.pool, tenant)
         if totals.kept > totals.limit:
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "
@@ -225,12 +223,12 @@ class SpaceMeter:
                 todo="Delete snapshots of the deleted PVCs or volumes. `curve snapshot list --all` lists them",
             )
 
-    def _check_poolset(self, entry: EntryRecord, name: str, held: int) -> None:
+    def _check_pool(self, entry: EntryRecord, name: str, held: int) -> None:
         """Stop the growth of a volume's snapshots before they take space that other volumes have been promised."""
-        if held and held > (left := self._context.unprovisioned_bytes(entry.poolset)):
+        if held and held > (left := self._context.unprovisioned_bytes(entry.pool)):
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "
-                f"than the {format_size(left)} that poolset {entry.poolset} has left for all volumes",
+                f"than the {format_size(left)} that pool {entry.pool} has left for all volumes",
                 where=name,
                 todo="Delete some of its snapshots and their clones, add chunkservers, or raise over_provisioning",
             )

@@ -40,7 +40,7 @@ META = 1
 
 
 Place = tuple[int, str]
-"""The (pool kind, physical pool name) of a daemon. Replicas move only between daemons that have both in common."""
+"""The (pool kind, pool name) of a daemon. Replicas move only between daemons that have both in common."""
 
 
 class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,7 +140,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     owner: str = ""
     created_ms: int = 0
     size: int = 0
-    poolset: str = ""
+    pool: str = ""
     status: int = CREATED
     epoch: int = 1
     fenced_epoch: int = 1
@@ -341,7 +341,8 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         disk_failure: The error message of the latest failure.
         forgiven_ms: Failures up to this time are ignored, because an administrator has reactivated the disk.
         level: The highest feature level that the daemon supports.
-        kind: The `PoolKind` of the pools that it can serve.
+        pool: The name of its pool, which need not exist yet. It never changes.
+        kind: The `PoolKind` of that pool.
         kept_ms: A recent value of the age counter on the disk; see `topology.disk_rollback`.
     """
 
@@ -351,8 +352,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     address: str
     server: str
     zone: str
-    physical_pool: str
-    poolset: str
+    pool: str
     disk_type: str = ""
     disk_path: str = ""
     capacity: int = 0
@@ -368,7 +368,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
 
     @property
     def place(self) -> Place:
-        return self.kind, self.physical_pool
+        return self.kind, self.pool
 
     @property
     def machine(self) -> str:
@@ -386,7 +386,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A logical pool: a set of copysets with the same number of replicas.
+    """A pool: copysets with the same number of replicas, on the daemons that have registered with its name.
 
     Attributes:
         complete: All of its copysets are stored. Otherwise a repeated creation request resumes the work.
@@ -397,8 +397,6 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
 
     id: int
     name: str
-    physical_pool: str
-    poolset: str
     replicas: int
     copysets: int
     scatter_width: int
@@ -413,7 +411,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
 
     @property
     def place(self) -> Place:
-        return self.kind, self.physical_pool
+        return self.kind, self.name
 
     @property
     def key(self) -> str:

@@ -125,7 +125,7 @@ class Tables:
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
     pool_segments: Tally[int] = field(default_factory=Tally)
-    # The total size of the volumes outside the trash, by poolset.
+    # The total size of the volumes outside the trash, by pool.
     live_bytes: Tally[str] = field(default_factory=Tally)
     # Increases whenever the address of a chunkserver changes.
     address_version: int = 0
@@ -194,7 +194,7 @@ class Tables:
                 self.entries[record.id] = record
                 self.children.setdefault(record.parent, {})[record.name] = record.id
                 if not record.directory and record.parent != TRASH_ID:
-                    self.live_bytes[record.poolset] += record.size
+                    self.live_bytes[record.pool] += record.size
                 if record.sn:
                     self.layered.add(record.id)
                     self.changed_layered.add(record.id)
@@ -266,7 +266,7 @@ class Tables:
                 if not siblings:
                     del self.children[record.parent]
                 if not record.directory and record.parent != TRASH_ID:
-                    self.live_bytes[record.poolset] -= record.size
+                    self.live_bytes[record.pool] -= record.size
                 self.layered.discard(record.id)
                 self.changed_layered.discard(record.id)
                 for source in record.sources:
@@ -416,6 +416,10 @@ class Tables:
     def allocated(self, volume: int) -> int:
         """Return the bytes of all segments that are allocated to a volume."""
         return len(self.segments.get(volume, ())) * SEGMENT_SIZE
+
+    def pool_named(self, name: str) -> PoolRecord | None:
+        """Return the pool with this name, even if its creation or deletion is unfinished."""
+        return next((pool for pool in self.pools.values() if pool.name == name), None)
 
     def allocated_in(self, pool: int) -> int:
         """Return the bytes of all segments in a pool, without replication."""

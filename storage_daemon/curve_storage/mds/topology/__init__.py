@@ -1,8 +1,7 @@
 """Chunkservers, pools and copysets: registration, heartbeats and the initial placement of replicas.
 
-The hierarchy is poolset → physical pool → zone → server → chunkserver (one per disk). A logical pool is a set of
-copysets, which are Raft groups of chunkservers in one physical pool. Metaservers are managed in the same way, in pools
-of their own kind.
+The hierarchy is pool → zone → server → chunkserver (one per disk). A pool's data is in its copysets, which are Raft
+groups of its chunkservers. Metaservers are managed in the same way, in pools of their own kind.
 
 `registry` registers chunkservers and creates pools, using `placement`. `pool_growth` adds copysets to them, and
 `pool_deletion` removes them. `heartbeat` records reports and replies with instructions, such as to create a replica.

@@ -16,7 +16,7 @@ def reports_missing(context: MdsContext, chunkserver: int) -> bool:
 def may_have_unreported_move(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a replica may be moving to this chunkserver without the MDS having been notified.
 
-    That is possible if a copyset in the same physical pool has no known leader and a member without a full report. The
+    That is possible if a copyset in the same pool has no known leader and a member without a full report. The
     member may never return, so this blocks only automatic retirement, not an administrator's request.
     """
     tables, monitor = context.tables, context.monitor

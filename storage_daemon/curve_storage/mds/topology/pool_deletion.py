@@ -11,9 +11,8 @@ from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import BLOCK, PoolRecord
+from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
-from curve_storage.units import format_size
 
 
 async def delete_pool(context: MdsContext, name: str) -> None:
@@ -26,7 +25,7 @@ async def delete_pool(context: MdsContext, name: str) -> None:
     """
     tables = context.tables
     async with context.topology_lock:
-        pool = next((each for each in tables.pools.values() if each.name == name), None)
+        pool = tables.pool_named(name)
         if pool is None:
             if any(each.name == name for each in tables.deleted_pools.values()):
                 return
@@ -62,8 +61,16 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
             where=where,
             todo="Recover it first: curve metadata restore --in-place --force",
         )
+    if volumes := [each for each in tables.entries.values() if not each.directory and each.pool == pool.name]:
+        raise InUse(
+            f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
+            f"{volumes[0].original_path or tables.path(volumes[0])}",
+            where=where,
+            todo="Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
+        )
     if (
         context.allocating[pool.id]
+        or context.reserved_bytes.get(pool.name)
         or tables.pool_segments[pool.id]
         or any(f.pool == pool.id for f in tables.freed.values())
     ):
@@ -78,14 +85,3 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
             where=where,
             todo=f"Delete its file systems first: curve fs delete {names[0]}",
         )
-    if pool.kind == BLOCK and pool.complete:
-        pools = context.pools_of(pool.poolset)
-        remaining, _ = context.space_of(each for each in pools if each.id != pool.id)
-        promised = context.provisioned_bytes(pool.poolset)
-        if remaining < context.space_of(pools)[0] and promised > remaining * context.config.over_provisioning:
-            raise InUse(
-                f"cannot delete the pool: the volumes of poolset {pool.poolset} may grow to {format_size(promised)}, "
-                f"and its other pools hold {format_size(remaining)}",
-                where=where,
-                todo="Delete volumes or add another pool first",
-            )

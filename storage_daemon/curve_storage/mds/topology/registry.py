@@ -22,7 +22,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import OLDEST
-from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.schedulers import copyset_balance
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
@@ -34,8 +34,8 @@ from curve_storage.mds.topology.pool_growth import MAX_COPYSETS, as_candidates, 
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_chunkserver_view, build_view
 from curve_storage.mds.view.reports import ServerReport
+from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 
-DEFAULT_PHYSICAL_POOL = "default"
 DEFAULT_REPLICAS = 3
 _SKIPPED_IDS = 1000
 """The number of chunkserver IDs to skip when serving outdated metadata, which may not know the latest IDs."""
@@ -50,8 +50,7 @@ class Registration:
     address: str
     server: str
     zone: str
-    physical_pool: str = ""
-    poolset: str = ""
+    pool: str = ""
     disk_type: str = ""
     disk_path: str = ""
     capacity: int = 0
@@ -64,6 +63,10 @@ class Registration:
     """The counter on the disk that grows with time and reveals a rollback, or 0 if it has none; see `disk_rollback`."""
     id: int = 0
     """The chunkserver ID stored on the disk, or 0 for a new disk."""
+
+    @property
+    def pool_or_default(self) -> str:
+        return self.pool or (DEFAULT_POOL if self.kind == BLOCK else DEFAULT_META_POOL)
 
 
 class TopologyRegistry:
@@ -175,8 +178,7 @@ class TopologyRegistry:
             address=registration.address,
             server=registration.server,
             zone=registration.zone,
-            physical_pool=registration.physical_pool or DEFAULT_PHYSICAL_POOL,
-            poolset=registration.poolset or DEFAULT_POOLSET,
+            pool=registration.pool_or_default,
             disk_type=registration.disk_type,
             disk_path=registration.disk_path,
             capacity=registration.capacity,
@@ -219,13 +221,20 @@ class TopologyRegistry:
                 todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
                 "data directory",
             )
+        # Even an empty disk keeps its pool, because a restore takes the name of a found pool from these records.
+        if registration.pool_or_default != record.pool:
+            raise FailedPrecondition(
+                f"the disk of daemon {record.id} belongs to pool {record.pool} and cannot change to pool "
+                f"{registration.pool_or_default}",
+                where=registration.address,
+                todo=f"Set its pool back. To move the disk, run `curve chunkserver drain {record.id}`, and empty its "
+                "data directory when it is retired",
+            )
         changed = msgspec.structs.replace(
             record,
             address=registration.address,
             server=registration.server,
             zone=registration.zone,
-            physical_pool=registration.physical_pool or DEFAULT_PHYSICAL_POOL,
-            poolset=registration.poolset or DEFAULT_POOLSET,
             disk_type=registration.disk_type,
             disk_path=registration.disk_path,
             capacity=registration.capacity or record.capacity,
@@ -234,23 +243,15 @@ class TopologyRegistry:
             # A disk that reports no age restarts its counter, so reset the stored one too.
             kept_ms=record.kept_ms if registration.kept_ms else 0,
         )
-        moved = (changed.physical_pool, changed.poolset) != (record.physical_pool, record.poolset)
-        if moved and self._context.tables.copysets_of.get(record.id):
-            raise FailedPrecondition(
-                f"chunkserver {record.id} holds copysets of physical pool {record.physical_pool} and cannot change to "
-                f"{changed.physical_pool}",
-                where=registration.address,
-                todo=f"Set its physical_pool and poolset back, or drain it first: curve chunkserver drain {record.id}",
-            )
         self._check_place(changed)
         if changed != record:
             await self._context.state.commit(changed)
         return changed
 
     def _check_place(self, record: ChunkServerRecord) -> None:
-        """Raise FailedPrecondition if the record puts a server in two zones or a physical pool in two poolsets."""
+        """Raise FailedPrecondition if the record puts a server in two zones or both kinds of daemon in one pool."""
         for other in self._context.tables.chunkservers.values():
-            if other.id == record.id or other.admin == RETIRED or other.physical_pool != record.physical_pool:
+            if other.id == record.id or other.admin == RETIRED or other.pool != record.pool:
                 continue
             if other.server == record.server and other.zone != record.zone:
                 raise FailedPrecondition(
@@ -258,11 +259,11 @@ class TopologyRegistry:
                     where=record.address,
                     todo="Give all chunkservers of a server the same zone",
                 )
-            if other.kind == record.kind and other.poolset != record.poolset:
+            if other.kind != record.kind:
                 raise FailedPrecondition(
-                    f"physical pool {record.physical_pool} belongs to poolset {other.poolset}, not {record.poolset}",
+                    f"pool {record.pool} cannot have both chunkservers and metaservers (see daemon {other.id})",
                     where=record.address,
-                    todo="Correct poolset or physical_pool in its configuration",
+                    todo="Correct `pool` in the daemon's configuration",
                 )
 
     async def _take_address(self, record: ChunkServerRecord) -> None:
@@ -434,15 +435,13 @@ class TopologyRegistry:
         self,
         name: str,
         *,
-        physical_pool: str = "",
-        poolset: str = "",
         replicas: int = 0,
         copysets: int = 0,
         scatter_width: int = 0,
         zones: int = 0,
         kind: int = BLOCK,
     ) -> PoolRecord:
-        """Create a pool and its copysets, or resume an interrupted creation.
+        """Create a pool on the daemons that have registered with its name, or resume an interrupted creation.
 
         The chunkservers are ordered to create the replicas in the replies to their next heartbeats.
         """
@@ -450,7 +449,6 @@ class TopologyRegistry:
             raise InvalidArgument("a pool needs a name", todo="Specify a name")
         replicas = replicas or DEFAULT_REPLICAS
         zones = zones or replicas
-        physical_pool = physical_pool or DEFAULT_PHYSICAL_POOL
         if not 1 <= zones <= replicas <= 7:
             raise InvalidArgument(
                 f"{replicas} replicas in {zones} zones are not possible",
@@ -462,16 +460,16 @@ class TopologyRegistry:
                 f"cannot create the pool: {copysets} copysets are too many", where=name, todo=f"At most {MAX_COPYSETS}"
             )
         async with self._context.topology_lock:
-            pool = next((p for p in self._context.tables.pools.values() if p.name == name), None)
+            pool = self._context.tables.pool_named(name)
             if pool is not None:
                 if pool.deleting:
                     raise FailedPrecondition(
                         "the pool is being deleted", where=name, todo=f"Finish that first: curve pool delete {name}"
                     )
-                self._check_same(pool, physical_pool, poolset, replicas, copysets, scatter_width, zones, kind)
+                self._check_same(pool, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:
                     return pool
-            candidates = self._candidates((kind, physical_pool), replicas, zones)
+            candidates = self._candidates((kind, name), replicas, zones)
             # Planning takes seconds for thousands of chunkservers. Run it in a thread, so that the etcd lease can still
             # be renewed.
             plan = await asyncio.to_thread(
@@ -482,20 +480,13 @@ class TopologyRegistry:
                 count=copysets,
                 scatter_width=scatter_width,
                 per_chunkserver=copysets_per_server(self._context.config, kind),
-                where=f"physical pool {physical_pool}",
+                where=f"pool {name}",
                 rng=self._context.rng,
             )
-            actual = self._context.tables.chunkservers[candidates[0].id].poolset
-            if poolset and poolset != actual:
-                raise FailedPrecondition(
-                    f"physical pool {physical_pool} belongs to poolset {actual}", where=name, todo="Correct the poolset"
-                )
             if pool is None:
                 pool = PoolRecord(
                     id=await self._context.state.reserve("pool", batch=1),
                     name=name,
-                    physical_pool=physical_pool,
-                    poolset=actual,
                     replicas=replicas,
                     copysets=len(plan.copysets),
                     scatter_width=plan.min_scatter_width,
@@ -522,23 +513,11 @@ class TopologyRegistry:
         self._context.on_event("pool_created", {"pool": pool.name, "id": pool.id, "copysets": pool.copysets})
         return pool
 
-    def _check_same(
-        self,
-        pool: PoolRecord,
-        physical_pool: str,
-        poolset: str,
-        replicas: int,
-        copysets: int,
-        scatter: int,
-        zones: int,
-        kind: int,
-    ) -> None:
+    def _check_same(self, pool: PoolRecord, replicas: int, copysets: int, scatter: int, zones: int, kind: int) -> None:
         differs = [
             f"{what} {have}, not {want}"
             for what, have, want in (
                 ("kind", pool.kind, kind),
-                ("physical pool", pool.physical_pool, physical_pool),
-                ("poolset", pool.poolset, poolset or pool.poolset),
                 ("replicas", pool.replicas, replicas),
                 ("zones", pool.zones, zones),
                 ("copysets", pool.copysets, copysets or pool.copysets),
@@ -550,12 +529,21 @@ class TopologyRegistry:
             raise AlreadyExists(
                 f"a pool with this name already exists with {' and '.join(differs)}",
                 where=pool.name,
-                todo="Choose another name",
+                todo="Use the same settings, or delete the pool first",
             )
 
     def _candidates(self, place: Place, replicas: int, zones: int) -> Sequence[placement.PlacementCandidate]:
         context, now = self._context, self._context.clock.monotonic()
         ids = [record.id for record in context.tables.chunkservers.values() if record.place == place]
+        if not ids:
+            kind, name = place
+            daemon = "chunkserver" if kind == BLOCK else "metaserver"
+            raise FailedPrecondition(
+                f"cannot create the pool: no {daemon} has registered for it",
+                where=f"pool {name}",
+                todo=f"Start {daemon}s with `pool: {name}` in their configuration, or use a name from "
+                "`curve chunkserver list`",
+            )
         nodes = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in ids]
         return as_candidates([node for node in nodes if node.online and not node.draining], replicas, zones)
 

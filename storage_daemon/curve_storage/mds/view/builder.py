@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, strictest_rules
+from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, placement_rules
 from curve_storage.mds.view.operations import ChangeState, Operations
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ServerReport
 from curve_storage.units import CHUNK_SIZE
@@ -168,7 +168,7 @@ def build_view(
         if suspects is None
         else [key for key in suspects if key in tables.copysets],
         sizes=CopysetSizes(tables, monitor),
-        rules=strictest_rules(tables.pools.values()),
+        rules=placement_rules(tables.pools.values()),
     )
 
 

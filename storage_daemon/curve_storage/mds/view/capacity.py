@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from curve_storage.errors import PoolsetFull
+from curve_storage.errors import PoolFull
 from curve_storage.units import format_size
 
 
@@ -109,9 +109,9 @@ def unprovisioned_bytes(*, capacity: int, provisioned: int, over_provisioning: f
 
 
 def check_provisioning(
-    *, poolset: str, capacity: int, provisioned: int, requested: int, over_provisioning: float, protected: int = 0
+    *, pool: str, capacity: int, provisioned: int, requested: int, over_provisioning: float, protected: int = 0
 ) -> None:
-    """Raise PoolsetFull if the poolset has too little unprovisioned space for the requested number of bytes.
+    """Raise PoolFull if the pool has too little unprovisioned space for the requested number of bytes.
 
     `protected` is the part of `provisioned` that is in the trash, but does not give way to this request.
     """
@@ -121,12 +121,12 @@ def check_provisioning(
     todo = "Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS"
     if provisioned - protected + requested <= capacity * over_provisioning:
         todo += f". The trash of other tenants takes {format_size(protected)}; to empty it: curve volume purge"
-    raise PoolsetFull(
-        f"cannot provision {format_size(requested)}: poolset {poolset} has a usable capacity of "
+    raise PoolFull(
+        f"cannot provision {format_size(requested)}: pool {pool} has a usable capacity of "
         f"{format_size(capacity)}, of which {format_size(provisioned)} is provisioned to volumes and "
         f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
-        where=f"poolset {poolset}",
+        where=f"pool {pool}",
         todo=todo,
     )
 

@@ -1,6 +1,6 @@
-"""Charge the space of each poolset to its volumes, as docs/concepts/space.md describes.
+"""Charge the space of each pool to its volumes, as docs/concepts/space.md describes.
 
-The ledger keeps an account for each volume, and totals for each poolset. An account is computed again only when the
+The ledger keeps an account for each volume, and totals for each pool. An account is computed again only when the
 records or the measured usage of its volume, or the account of one of its clones, have changed.
 """
 
@@ -46,7 +46,7 @@ class Account(NamedTuple):
         is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
     """
 
-    poolset: str
+    pool: str
     tenant: str
     need: Need
     snapshot_need: Need
@@ -64,7 +64,7 @@ class Account(NamedTuple):
 
 @dataclass(slots=True)
 class Totals:
-    """The sums of the accounts in a poolset or of one tenant there. `accounts` and `estimates` count accounts."""
+    """The sums of the accounts in a pool or of one tenant there. `accounts` and `estimates` count accounts."""
 
     accounts: int = 0
     estimates: int = 0
@@ -88,7 +88,7 @@ class SpaceLedger:
         self._tables = tables
         self._changed = tables.changed_volumes = set(tables.entries)
         self._accounts: dict[int, Account] = {}
-        # By poolset and tenant. The tenant "" stands for all.
+        # By pool and tenant. The tenant "" stands for all.
         self._totals: dict[tuple[str, str], Totals] = {}
         # The usage of each volume, with the `deleted_ms` that it had when the measurement began.
         self._measured: dict[int, tuple[VolumeUsage, int]] = {}
@@ -135,17 +135,17 @@ class SpaceLedger:
         self.refresh()
         return self._accounts.get(volume)
 
-    def totals(self, poolset: str, tenant: str = "") -> Totals:
-        """Return the totals of a poolset, or of one tenant in it."""
+    def totals(self, pool: str, tenant: str = "") -> Totals:
+        """Return the totals of a pool, or of one tenant in it."""
         self.refresh()
-        return self._totals.get((poolset, tenant), Totals())
+        return self._totals.get((pool, tenant), Totals())
 
-    def reclaimable_accounts(self, poolset: str) -> dict[int, Account]:
-        """Return the accounts in a poolset whose charge is known to fall if the trash is purged, by volume ID."""
+    def reclaimable_accounts(self, pool: str) -> dict[int, Account]:
+        """Return the accounts in a pool whose charge is known to fall if the trash is purged, by volume ID."""
         self.refresh()
-        return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].poolset == poolset}
+        return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].pool == pool}
 
-    def excess_over_size(self, poolset: str) -> dict[int, int]:
+    def excess_over_size(self, pool: str) -> dict[int, int]:
         """Return by how many bytes volumes that are not deleted store more than their size, by volume ID.
 
         A deleted volume is added to the clone that reads the most from it, if both have the same tenant, because that
@@ -161,7 +161,7 @@ class SpaceLedger:
                     self._tables.entries[clone]
                 ):
                     found[clone] = found.get(clone, accounts[clone].excess) + inherited + source.kept
-        return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].poolset == poolset}
+        return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].pool == pool}
 
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
@@ -258,7 +258,7 @@ class SpaceLedger:
                 self._readers.setdefault(source, {})[volume] = size
 
     def _book(self, account: Account, sign: int) -> None:
-        for key in ((account.poolset, ""), (account.poolset, account.tenant)):
+        for key in ((account.pool, ""), (account.pool, account.tenant)):
             totals = self._totals[key] = self._totals.get(key) or Totals()
             totals.accounts += sign
             totals.estimates += sign * account.is_estimate
@@ -295,7 +295,7 @@ class SpaceLedger:
             need = Need.NONE
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(
-            entry.poolset, tenant_of(entry.owner, entry.labels), need, snapshot_need, charged, usage.held, reclaimable,
+            entry.pool, tenant_of(entry.owner, entry.labels), need, snapshot_need, charged, usage.held, reclaimable,
             deleted_ms, sources, shared, limit, 0 if is_estimate else kept, excess, is_estimate,
         )  # fmt: skip
 

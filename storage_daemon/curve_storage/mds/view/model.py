@@ -140,12 +140,9 @@ class CopysetView:
 Keys = Collection[CopysetKey]
 
 
-def strictest_rules(pools: Iterable[PoolRecord | CopysetView]) -> dict[Place, tuple[int, int]]:
-    """Return the highest (replicas, zones) that any of these pools or copysets needs in each physical pool."""
-    rules: dict[Place, tuple[int, int]] = {}
-    for pool in pools:
-        rules[pool.place] = max(rules.get(pool.place, (0, 0)), (pool.replicas, pool.zones))
-    return rules
+def placement_rules(pools: Iterable[PoolRecord | CopysetView]) -> dict[Place, tuple[int, int]]:
+    """Return the (replicas, zones) of each pool, from the pools themselves or from their copysets."""
+    return {pool.place: (pool.replicas, pool.zones) for pool in pools}
 
 
 def shares_of(nodes: Iterable[ChunkServerView], replicas: int, zones: int) -> dict[int, float]:
@@ -170,7 +167,7 @@ class ClusterView:
         by_leader: An index of the copysets that each chunkserver leads.
         suspects: A superset of the copysets that need a new member or have no leader. None means all.
         sizes: Returns the total bytes of one replica of each of the given copysets.
-        rules: See `strictest_rules`. It is computed from `groups` if it is not given.
+        rules: See `placement_rules`. It is computed from `groups` if it is not given.
         copying: The number of replicas that are being copied to each chunkserver.
     """
 
@@ -236,9 +233,9 @@ class ClusterView:
         return self._recorded_bytes[chunkserver_id] + self._moving_bytes.get(chunkserver_id, 0)
 
     def shares(self, place: Place) -> dict[int, float]:
-        """Return `shares_of` the chunkservers that will stay in a physical pool, or nothing if it has no pool."""
+        """Return `shares_of` the chunkservers that will stay in a pool, or nothing if it does not exist."""
         if self.rules is None:
-            self.rules = strictest_rules(self.groups.values())
+            self.rules = placement_rules(self.groups.values())
         staying = (n for n in self.nodes.values() if n.place == place and not n.draining and not n.offline)
         return shares_of(staying, *self.rules[place]) if place in self.rules else {}
 
@@ -303,7 +300,7 @@ class ClusterView:
         )
 
     def targets(self, place: Place) -> ReplicaTargets:
-        """Return the chunkservers of a physical pool that can take a replica now."""
+        """Return the chunkservers of a pool that can take a replica now."""
         found = self._targets.get(place)
         if found is None:
             nodes = [node for node in self.nodes.values() if node.place == place]
@@ -410,7 +407,7 @@ class TargetRank(NamedTuple):
 
 
 class ReplicaTargets:
-    """The chunkservers of a physical pool that can take a replica now.
+    """The chunkservers of a pool that can take a replica now.
 
     Attributes:
         ranked: Their sorted (fullness, ID) pairs.

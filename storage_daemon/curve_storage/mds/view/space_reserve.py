@@ -29,7 +29,7 @@ def choose_volumes(excess: Mapping[int, int], missing: int) -> list[int]:
 
     Args:
         excess: By how many bytes each volume and its snapshots exceed its size.
-        missing: By how many bytes the charges of the poolset exceed its capacity.
+        missing: By how many bytes the charges of the pool exceed its capacity.
     """
     chosen = []
     for volume in sorted(excess, key=lambda each: (-excess[each], each)):

@@ -13,12 +13,12 @@ from curve_storage.units import TiB
 MIN_FREE_FRACTION = 0.02
 """The free fraction of a disk below which deleted volumes are purged early, except for each tenant's share."""
 _MIN_SEGMENTS_BYTES = TiB
-"""The lowest limit on the total size of the segments in the trash of a poolset."""
+"""The lowest limit on the total size of the segments in the trash of a pool."""
 
 
 def choose_to_purge(
     ledger: SpaceLedger,
-    poolset: str,
+    pool: str,
     capacity: int,
     wanted: int,
     *,
@@ -30,7 +30,7 @@ def choose_to_purge(
     The trash of `tenant`, who needs the space, comes first. Then follows whatever exceeds the share of another tenant.
     Both are taken oldest first. `may_purge` can exclude a set of volumes that would have to be purged together.
     """
-    accounts = ledger.reclaimable_accounts(poolset)
+    accounts = ledger.reclaimable_accounts(pool)
     groups = {volume: ledger.purged_with(volume) for volume in accounts}
     # Data counts towards the share of a tenant that would lose a volume with it, which may be the owner of a clone.
     losers = {volume: ledger.tenants_of(together) for volume, together in groups.items()}
@@ -56,8 +56,8 @@ def choose_to_purge(
     return sorted(chosen), freed
 
 
-def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, poolset: str, provisionable: int) -> list[int]:
-    """Return the volumes to purge so that the trash has at most twice as many segments as a full poolset.
+def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, provisionable: int) -> list[int]:
+    """Return the volumes to purge so that the trash has at most twice as many segments as a full pool.
 
     A deleted clone is charged almost nothing, but its chunks take memory on the MDS and on the chunkservers. The
     tenant with the most segments in the trash loses its emptiest volumes.
@@ -65,7 +65,7 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, poolset: str, 
     sizes: Counter[str] = Counter()
     volumes: dict[str, list[tuple[float, int, int]]] = {}
     for entry in tables.trashed():
-        if entry.poolset == poolset and not ledger.is_purged(entry) and (size := tables.allocated(entry.id)):
+        if entry.pool == pool and not ledger.is_purged(entry) and (size := tables.allocated(entry.id)):
             account = ledger.account(entry.id)
             if account is not None and account.need is Need.TRASH and not account.is_estimate:
                 sizes[account.tenant] += size

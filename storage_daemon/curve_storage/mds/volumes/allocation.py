@@ -67,14 +67,7 @@ class Room(NamedTuple):
     copysets: int
 
 
-class Weights(NamedTuple):
-    """The allocation weights of copysets. `unallocated` is False if they are based on `Room.unused` instead."""
-
-    by_copyset: dict[CopysetKey, float]
-    unallocated: bool
-
-
-def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> Weights:
+def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> dict[CopysetKey, float]:
     """Return the allocation weights of the copysets that should get `size` more bytes, given their members' disks.
 
     A copyset's weight is its part of the unallocated space of its tightest member. If no copyset has `size` bytes of
@@ -86,6 +79,5 @@ def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> We
         if all(room.unallocated >= size for room in rooms)
     }
     if weights:
-        return Weights(weights, unallocated=True)
-    unused = {key: max(1.0, min(room.unused / room.copysets for room in rooms)) for key, rooms in disks.items()}
-    return Weights(unused, unallocated=False)
+        return weights
+    return {key: max(1.0, min(room.unused / room.copysets for room in rooms)) for key, rooms in disks.items()}

@@ -116,7 +116,7 @@ class FactRecorder:
                 todo=restore_findings.SKIPPED_REMEDY,
             )
         raise Unavailable(
-            "cannot record the change of the volume on the chunkservers: no copyset of its poolset answers",
+            "cannot record the change of the volume on the chunkservers: no copyset of its pool answers",
             where=f"volume {volume}",
             todo="Start the chunkservers that `curve status` reports as down, then retry the request",
         )
@@ -146,7 +146,7 @@ class FactRecorder:
             self._removed |= tables.homes.keys() - tables.entries.keys()
             changed.update(tables.entries)
             changed.difference_update(each.id for each in tables.entries.values() if each.directory)
-        # A random choice keeps the volumes of an unavailable poolset from holding up the others.
+        # A random choice keeps the volumes of an unavailable pool from holding up the others.
         chosen = sorted(changed)
         if len(chosen) > _VOLUMES_PER_RUN:
             chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
@@ -177,7 +177,7 @@ class FactRecorder:
         context, tables = self._context, self._tables
         async with self._locks.hold(volume):
             entry = tables.entries.get(volume)
-            if entry is None or entry.directory or not context.pools_of(entry.poolset):
+            if entry is None or entry.directory or context.find_pool(entry.pool) is None:
                 return True
             facts, home = VolumeFacts.of(tables, entry).encode(), tables.homes.get(volume, HomeRecord(volume=volume))
             digest, homes = digest_of(facts), tuple(key for key in home.copysets if key in tables.copysets)
@@ -219,7 +219,7 @@ class FactRecorder:
             return chosen if is_complete and all(map(self._is_available, homes)) else []
         if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
             return chosen
-        keys = [key for pool in self._context.pools_of(entry.poolset) for key in tables.pool_copysets.get(pool.id, ())]
+        keys = list(tables.pool_copysets.get(self._context.require_pool(entry.pool).id, ()))
         start = self._context.rng.randrange(len(keys)) if len(keys) > _CANDIDATES else entry.id
         examined = (keys[(start + step) % len(keys)] for step in range(min(len(keys), _CANDIDATES)))
         candidates = [key for key in examined if key not in homes and self._is_available(key)]

@@ -60,7 +60,7 @@ class VolumeGarbageCollector:
         """Purge the oldest volumes with data on disks that are about to be full, except for each tenant's share."""
         context, tables = self._context, self._context.tables
         for pool in context.block_pools():
-            if not context.ledger.totals(pool.poolset).reclaimable:
+            if not context.ledger.totals(pool.name).reclaimable:
                 continue
             full = [disk for disk in context.members_of_pool(pool) if self._is_about_to_be_full(disk)]
             if not full:
@@ -72,18 +72,18 @@ class VolumeGarbageCollector:
             if self._have_data_in(copysets, removing):
                 continue
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * trash.MIN_FREE_FRACTION)
-            capacity, helps = context.installed_capacity(pool.poolset), partial(self._have_data_in, copysets)
-            context.purge_early(
-                trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0]
-            )
+            capacity, helps = context.installed_capacity(pool.name), partial(self._have_data_in, copysets)
+            context.purge_early(trash.choose_to_purge(context.ledger, pool.name, capacity, wanted, may_purge=helps)[0])
         await self._finish_early_purges()
 
     async def limit_trashed_segments(self) -> None:
         """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
         context = self._context
-        for poolset in sorted({pool.poolset for pool in context.block_pools()}):
-            provisionable = int(context.installed_capacity(poolset) * context.config.over_provisioning)
-            context.purge_early(trash.choose_to_limit_segments(context.ledger, context.tables, poolset, provisionable))
+        for pool in context.block_pools():
+            provisionable = int(context.installed_capacity(pool.name) * context.config.over_provisioning)
+            context.purge_early(
+                trash.choose_to_limit_segments(context.ledger, context.tables, pool.name, provisionable)
+            )
         await self._finish_early_purges()
 
     def _is_about_to_be_full(self, disk: int) -> bool:

@@ -18,11 +18,12 @@ from curve_storage.errors import (
     NotFound,
     Unavailable,
 )
-from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord, PendingRestore
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.pool_names import DEFAULT_POOL
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
 TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)
@@ -128,7 +129,7 @@ class Namespace:
         size: int,
         *,
         owner: str = "",
-        poolset: str = "",
+        pool: str = "",
         labels: dict[str, str] | None = None,
         iops: int = 0,
         bytes_per_second: int = 0,
@@ -137,7 +138,7 @@ class Namespace:
         encrypted: bool = False,
     ) -> EntryRecord:
         names = paths.split_new(path)
-        poolset = poolset or DEFAULT_POOLSET
+        pool = pool or DEFAULT_POOL
         paths.check_size(size, self._context.config, where=path)
         snapshot_space.select_label(labels or {})
         parent = await self.resolve_parent(names, create_parents, owner)
@@ -149,10 +150,10 @@ class Namespace:
                     raise AlreadyExists(
                         "cannot create the volume: another one has this path", where=path, todo="Choose another path"
                     )
-                return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset, encrypted=encrypted)
+                return self._check_matches(existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted)
             keys, rng = self._context.master_keys, self._context.rng
             data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
-            with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
+            with self._context.reserve_space(pool, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
                     parent=parent.id,
@@ -160,7 +161,7 @@ class Namespace:
                     owner=owner,
                     created_ms=self._context.now_ms(),
                     size=size,
-                    poolset=poolset,
+                    pool=pool,
                     labels=labels or {},
                     iops=iops,
                     bytes_per_second=bytes_per_second,
@@ -233,7 +234,7 @@ class Namespace:
             )
 
     def _check_matches(
-        self, existing: EntryRecord, path: str, *, size: int, owner: str, poolset: str, encrypted: bool
+        self, existing: EntryRecord, path: str, *, size: int, owner: str, pool: str, encrypted: bool
     ) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
@@ -245,7 +246,7 @@ class Namespace:
             for what, have, want in (
                 ("size", existing.size, size),
                 ("owner", existing.owner or "(none)", owner or "(none)"),
-                ("poolset", existing.poolset, poolset),
+                ("pool", existing.pool, pool),
                 ("encryption", "on" if existing.data_key else "off", "on" if encrypted else "off"),
                 ("source", existing.origin.name if existing.origin else "(none)", "(none)"),
             )
@@ -395,7 +396,7 @@ class Namespace:
             growth = max(0, entry.size + account.held - account.charged)
             inherited = self._context.ledger.inheritance_on_recovery(entry)
             with self._context.reserve_space(
-                entry.poolset, growth, account.tenant, inherited=inherited, recovered=entry.id
+                entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id
             ):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
@@ -464,7 +465,7 @@ class Namespace:
                 return entry
             where = self._context.tables.path(entry)
             paths.check_size(size, self._context.config, where=where)
-            with self._context.reserve_space(entry.poolset, size - entry.size, tenant_of(entry.owner, entry.labels)):
+            with self._context.reserve_space(entry.pool, size - entry.size, tenant_of(entry.owner, entry.labels)):
                 changed = msgspec.structs.replace(entry, size=size)
                 await self._context.state.commit(changed)
             return changed

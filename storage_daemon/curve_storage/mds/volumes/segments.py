@@ -9,7 +9,7 @@ from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentReco
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, Weights, copyset_weights
+from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
@@ -154,7 +154,7 @@ class Segments:
             )
 
     def choose(self, entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
-        """Choose the pool of a new segment and the copyset of each of its chunks.
+        """Return the volume's pool, and choose the copyset of each chunk of a new segment.
 
         Raises:
             NoSpace: No copyset can take the segment, and some have a full disk.
@@ -162,48 +162,34 @@ class Segments:
         """
         where = self._context.tables.path(entry)
         now = self._context.clock.monotonic()
-        best: tuple[tuple[bool, float], PoolRecord, dict[CopysetKey, float]] | None = None
-        waiting: list[str] = []
-        any_full = False
-        for pool in self._context.require_pools(entry.poolset):
-            all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
-            sample = (
-                all_copysets
-                if len(all_copysets) <= MAX_SAMPLED_COPYSETS
-                else self._context.rng.sample(all_copysets, MAX_SAMPLED_COPYSETS)
-            )
-            (weights, unallocated), full = self._weigh(sample, now)
-            if not weights and len(sample) < len(all_copysets):
-                (weights, unallocated), full = self._weigh(all_copysets, now)
-            if not weights:
-                any_full = any_full or bool(full)
-                waiting.append(
-                    f"every disk of pool {pool.name} is full"
-                    if full
-                    else f"no copyset of pool {pool.name} has a leader"
-                )
-                continue
-            # A pool is over-provisioned only if no other has unallocated space.
-            room = unallocated, sum(weights.values()) / len(sample) * len(all_copysets)
-            if best is None or room > best[0]:
-                best = (room, pool, weights)
-        if best is None:
-            if any_full:
+        pool = self._context.require_pool(entry.pool)
+        all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
+        sample = (
+            all_copysets
+            if len(all_copysets) <= MAX_SAMPLED_COPYSETS
+            else self._context.rng.sample(all_copysets, MAX_SAMPLED_COPYSETS)
+        )
+        weights, full = self._weigh(sample, now)
+        if not weights and len(sample) < len(all_copysets):
+            weights, full = self._weigh(all_copysets, now)
+        if not weights:
+            if full:
                 raise NoSpace(
-                    f"a segment of {format_size(SEGMENT_SIZE)} cannot be allocated: {'; '.join(waiting)}",
+                    f"a segment of {format_size(SEGMENT_SIZE)} cannot be allocated: every disk of pool {pool.name} "
+                    "is full",
                     where=where,
                     todo="Add chunkservers or delete volumes; the write then resumes automatically",
                 )
             raise Unavailable(
-                f"a segment cannot be allocated: {'; '.join(waiting)}",
+                f"a segment cannot be allocated: no copyset of pool {pool.name} has a leader",
                 where=where,
                 todo="Start the chunkservers that `curve status` reports as down",
             )
         width = self._context.config.copysets_per_segment
-        chosen = self._allocator.choose(best[2], width)
-        return best[1], [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
+        chosen = self._allocator.choose(weights, width)
+        return pool, [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
-    def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[Weights, int]:
+    def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
         """Return the weights of the copysets that can take chunks, and the number excluded because of a full disk.
 
         Copysets with a failed member are used only while they are the majority. If they were always excluded, the first

@@ -120,7 +120,7 @@ class Process:
             "mds": [mds],
             "server": name,
             "keyring": str(keyring),
-            "pool": {"size": "192Mi", "first_batch": 2, "ready": 2},
+            "chunk_files": {"size": "192Mi", "first_batch": 2, "ready": 2},
             "log": {"segment_size": "9Mi", "max_size": "36Mi"},
             "heartbeat_interval": 0.1,
             "election_timeout_ms": 400,

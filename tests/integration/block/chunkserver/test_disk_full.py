@@ -44,7 +44,7 @@ async def full_cluster(small_disk: Path, cluster: Any) -> Any:
     process = cluster.add(
         "cs1",
         data=str(small_disk / "data"),
-        pool={"size": "80Mi", "first_batch": 1, "ready": 1, "reserve": 1},
+        chunk_files={"size": "80Mi", "first_batch": 1, "ready": 1, "reserve": 1},
         log={"segment_size": "9Mi", "max_size": "36Mi"},
     )
     process.start()
@@ -67,7 +67,7 @@ async def test_exhausted_chunk_pool_rejects_new_chunks_until_one_is_deleted(full
             written += 1
     assert written == 3, "four chunks, one in reserve"
     await cluster.until(lambda: disk_state(cluster) == mds_pb2.DISK_STATE_FULL, "report of the full disk")
-    assert "chunk pool is used up" in cluster.mds.beats[1].disk_message
+    assert "chunk files are used up" in cluster.mds.beats[1].disk_message
     await client.write(1, 7, block(70))
     await client.verify()
     waiting = asyncio.create_task(client.write(9, 0, block(9)))

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset import state_machine as copyset_module
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
@@ -58,7 +58,7 @@ async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monke
     """Otherwise the log would be truncated, losing this replica's only copy of acknowledged data."""
     failures: list[CurveError] = []
     root = failing.data / "cs"
-    pool = ChunkPool(root / "pool", PoolConfig(size=3 * 17 * MiB, first_batch=3, ready=1), failures.append)
+    pool = ChunkPool(root / "pool", ChunkFilesConfig(size=3 * 17 * MiB, first_batch=3, ready=1), failures.append)
     pool.scan(0)
     while pool.step():
         pass

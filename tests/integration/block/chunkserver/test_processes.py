@@ -311,7 +311,7 @@ async def test_chunkserver_serves_probes_and_metrics_and_exits_cleanly_on_sigter
         'curve_chunkserver_io_seconds_count{operation="write"} 1.0',
         'curve_chunkserver_io_seconds_count{operation="read"} 1.0',
         'curve_replica_server_info{disk="1",kind="chunkserver"} 1.0',
-        "curve_chunkserver_pool_capacity_bytes 1.84549376e+08",
+        "curve_chunkserver_chunk_files_capacity_bytes 1.84549376e+08",
     ):
         assert line in page, page
     stranger = ChannelPool(token=lambda: b"x" * 64, client="stranger")

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.errors import ConfigError, NoSpace
@@ -52,7 +52,7 @@ def fill(disk: Path, left: float) -> None:
 
 
 def open_pool(disk: Path, size: str, name: str = "disk0") -> ChunkPool:
-    config = PoolConfig(size=size, ready=1)
+    config = ChunkFilesConfig(size=size, ready=1)
     pool = ChunkPool(disk / name / "pool", config, lambda error: None, log_size=LOG_SIZE)
     pool.scan(0)
     return pool

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import checkpoint, commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
@@ -155,7 +155,7 @@ class Disk:
         self.open_limit = open_limit
         self.file_system_full = False
         """If true, allocating a chunk file outside the pool fails with ENOSPC."""
-        self.config = PoolConfig(size=files * 17 * MiB, first_batch=files, ready=2, reserve=reserve)
+        self.config = ChunkFilesConfig(size=files * 17 * MiB, first_batch=files, ready=2, reserve=reserve)
         self.open()
 
     def open(self) -> None:

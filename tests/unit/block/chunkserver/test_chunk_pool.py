@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import file_pool as pool_module
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -20,7 +20,7 @@ from curve_storage.units import MiB
 
 def make(root: Path, files: int, **keys: object) -> ChunkPool:
     failures: list[CurveError] = []
-    config = PoolConfig(size=files * FILE_SIZE, **{"first_batch": 2, "ready": 2, "reserve": 0, **keys})
+    config = ChunkFilesConfig(size=files * FILE_SIZE, **{"first_batch": 2, "ready": 2, "reserve": 0, **keys})
     made = ChunkPool(root, config, failures.append)
     made.scan(0)
     return made
@@ -156,11 +156,11 @@ def test_a_full_file_system_stops_formatting_with_a_reason(tmp_path: Path, monke
 
 
 def test_pool_size_setting_is_parsed_and_validated(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"pool\.size"):
-        ChunkPool(tmp_path / "tiny", PoolConfig(size="1Mi"), lambda error: None)
+    with pytest.raises(ConfigError, match=r"chunk_files\.size"):
+        ChunkPool(tmp_path / "tiny", ChunkFilesConfig(size="1Mi"), lambda error: None)
     for wrong in ("120%", "many", "-3%"):
         with pytest.raises(ValueError, match=r"size"):
-            PoolConfig(size=wrong)
+            ChunkFilesConfig(size=wrong)
 
 
 def test_the_worker_thread_formats_and_stages(tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_the_worker_thread_formats_and_stages(tmp_path: Path) -> None:
 
 def test_a_disk_error_in_the_worker_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failures: list[CurveError] = []
-    pool = ChunkPool(tmp_path / "pool", PoolConfig(size=4 * FILE_SIZE), failures.append)
+    pool = ChunkPool(tmp_path / "pool", ChunkFilesConfig(size=4 * FILE_SIZE), failures.append)
     pool.scan(0)
 
     def broken(descriptor: int) -> None:
@@ -215,7 +215,7 @@ def test_released_file_is_deleted_if_rename_fails(tmp_path: Path, monkeypatch: p
 
 
 def test_on_demand_allocation_leaves_space_for_raft_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    config = PoolConfig(size=2 * FILE_SIZE, first_batch=2, ready=2, reserve=0)
+    config = ChunkFilesConfig(size=2 * FILE_SIZE, first_batch=2, ready=2, reserve=0)
     pool = ChunkPool(tmp_path / "pool", config, lambda error: None, log_size=64 * MiB)
     pool.scan(0)
     settle(pool)

@@ -20,15 +20,17 @@ from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageTy
 def test_configuration(tmp_path: Path) -> None:
     path = tmp_path / "chunkserver.yaml"
     path.write_text(
-        yaml.safe_dump({"data": "/disk", "mds": ["a:6700"], "pool": {"size": "75%"}, "log": {"segment_size": "9Mi"}})
+        yaml.safe_dump(
+            {"data": "/disk", "mds": ["a:6700"], "chunk_files": {"size": "75%"}, "log": {"segment_size": "9Mi"}}
+        )
     )
-    config = load(ChunkServerConfig, path, {"CURVE_LISTEN": "127.0.0.1:1", "CURVE_POOL__FIRST_BATCH": "3"})
-    assert config.pool.size == "75%"
-    assert (config.log.segment_size, config.listen, config.pool.first_batch) == (9 * MiB, "127.0.0.1:1", 3)
+    config = load(ChunkServerConfig, path, {"CURVE_LISTEN": "127.0.0.1:1", "CURVE_CHUNK_FILES__FIRST_BATCH": "3"})
+    assert config.chunk_files.size == "75%"
+    assert (config.log.segment_size, config.listen, config.chunk_files.first_batch) == (9 * MiB, "127.0.0.1:1", 3)
     for wrong in (
         {"data": "/disk", "mds": []},
         {"data": "/disk", "mds": ["a:1"], "colour": "blue"},
-        {"data": "/disk", "mds": ["a:1"], "pool": {"size": "much"}},
+        {"data": "/disk", "mds": ["a:1"], "chunk_files": {"size": "much"}},
         {"data": "/disk", "mds": ["a:1"], "log": {"segment_size": "8Xi"}},
     ):
         path.write_text(yaml.safe_dump(wrong))

@@ -283,7 +283,7 @@ async def test_a_full_pool_refuses_new_chunks_only_and_recovers(tmp_path: Path, 
             await write(node, channel, chunk, 0, block(chunk))
         with pytest.raises(NoSpace, match="used up"):
             await write(node, channel, 4, 0, block(4))
-        assert node.disk.monitor.state()[1].startswith("the chunk pool is used up")
+        assert node.disk.monitor.state()[1].startswith("the chunk files are used up")
         await write(node, channel, 1, 0, block(11))
         assert await read(node, channel, 2, 0, BLOCK_SIZE) == block(2)
         await call(channel, MessageType.CHUNK_DELETE, node.meta(2, 0, 0))

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk import chunk_file
@@ -114,7 +114,7 @@ def test_offline_member_capacity_is_estimated_from_its_last_report(tmp_path: Pat
 def test_pool_still_formatting_is_not_mistaken_for_small_pool(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path / "data", files=20)
     young = ChunkPool(
-        tmp_path / "young", PoolConfig(size=20 * FILE_SIZE, first_batch=3, reserve=0), disk.failures.append
+        tmp_path / "young", ChunkFilesConfig(size=20 * FILE_SIZE, first_batch=3, reserve=0), disk.failures.append
     )
     young.step()
     placed = PeerChunkCache(Repairer(1, Nobody(), sleep=instantly).has_file)

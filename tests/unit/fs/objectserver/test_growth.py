@@ -22,16 +22,15 @@ def test_volume_grows_early_and_within_its_limit(size: int, limit: int, free_per
     ("max_size", "unprovisioned", "unused", "expected"),
     [(20, 50, 50, 20), (20, 2.5, 50, 12), (20, 50, 3, 13), (20, 0.9, 50, 10), (5, 50, 50, 10)],
 )
-def test_limit_is_bounded_by_setting_poolset_and_disks(
+def test_limit_is_bounded_by_setting_pool_and_disks(
     max_size: int, unprovisioned: float, unused: int, expected: int
 ) -> None:
     pools = pb.ListPoolsReply(
         pools=[
-            pb.Pool(poolset="ssd", capacity=100 * GiB, used=(100 - unused) * GiB),
-            pb.Pool(poolset="ssd", capacity=100 * GiB, kind=pb.POOL_KIND_META),
-            pb.Pool(poolset="hdd", capacity=100 * GiB),
+            pb.Pool(name="ssd", capacity=100 * GiB, used=(100 - unused) * GiB, left=int(unprovisioned * GiB)),
+            pb.Pool(name="fs_meta", capacity=100 * GiB, kind=pb.POOL_KIND_META),
+            pb.Pool(name="hdd", capacity=100 * GiB, left=100 * GiB),
         ],
-        poolsets=[pb.Poolset(name="ssd", left=int(unprovisioned * GiB)), pb.Poolset(name="hdd", left=100 * GiB)],
     )
     assert reachable_size(10 * GiB, max_size * GiB, "ssd", pools) == expected * GiB
 
@@ -41,8 +40,7 @@ def test_outage_lowers_the_reported_limit_only_if_the_store_is_about_to_refuse_o
     free_percent: int, expected: int
 ) -> None:
     pools = pb.ListPoolsReply(
-        pools=[pb.Pool(poolset="ssd", capacity=75 * GiB, used=80 * GiB)],
-        poolsets=[pb.Poolset(name="ssd", left=0, offline=25 * GiB, left_with_offline=22 * GiB)],
+        pools=[pb.Pool(name="ssd", capacity=75 * GiB, used=80 * GiB, offline=25 * GiB, left_with_offline=22 * GiB)],
     )
     assert reachable_size(10 * GiB, 50 * GiB, "ssd", pools) == 10 * GiB
     assert reported_limit(10 * GiB, 50 * GiB, "ssd", pools, StoreSpace(100, free_percent, 100)) == expected * GiB

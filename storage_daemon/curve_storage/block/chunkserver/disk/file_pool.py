@@ -13,7 +13,8 @@ everything in `ready` and `dirty` is cleaned again. The data area needs no zeroi
 shows which blocks were written.
 
 Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
-count against `pool.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it afterwards.
+count against `chunk_files.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it
+afterwards.
 
 A pool whose size is a percentage leaves headroom on a file system that it shares (see `pool_size`). It also holds the
 space that the WAL has yet to take in the file `log-space`, so that other pools and caches do not count on it.
@@ -37,7 +38,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
@@ -98,7 +99,9 @@ class PoolStatus:
 class ChunkPool:
     """The preallocated chunk files of one disk. `log_size` is the space in bytes to leave for the WAL."""
 
-    def __init__(self, root: Path, config: PoolConfig, on_failed: Callable[[CurveError], None], *, log_size: int = 0):
+    def __init__(
+        self, root: Path, config: ChunkFilesConfig, on_failed: Callable[[CurveError], None], *, log_size: int = 0
+    ):
         self._config = config
         self._on_failed = on_failed
         self._directories = {name: root / name for name in ("new", "clean", "ready", "dirty")}
@@ -106,7 +109,7 @@ class ChunkPool:
             directory.mkdir(parents=True, exist_ok=True)
         self._root = root
         self._log_size = log_size
-        # The number of files that `pool.size` allows. `scan` calculates it for a percentage.
+        # The number of files that `chunk_files.size` allows. `scan` calculates it for a percentage.
         self._size = 0 if isinstance(config.size, str) else self._files_for(config.size)
         # The size that was calculated for a percentage, until preallocation has finished and it is stored.
         self._provisional: pool_size.PoolSize | None = None
@@ -138,9 +141,9 @@ class ChunkPool:
     def _files_for(self, size: int) -> int:
         if size // FILE_SIZE < pool_size.MIN_FILES:
             raise ConfigError(
-                f"pool.size: {format_size(size)} is too little for two chunks of 16 MiB",
+                f"chunk_files.size: {format_size(size)} is too little for two chunks of 16 MiB",
                 where=str(self._root),
-                todo="Set pool.size to at least 64Mi",
+                todo="Set chunk_files.size to at least 64Mi",
             )
         return size // FILE_SIZE
 
@@ -261,7 +264,7 @@ class ChunkPool:
             self._wake.set()
 
     def take_or_allocate(self, destination: Path, share: int = 2) -> None:
-        """Move a blank chunk file to `destination`, allocating one beyond `pool.size` if the pool is empty.
+        """Move a blank chunk file to `destination`, allocating one beyond `chunk_files.size` if the pool is empty.
 
         Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints.
 
@@ -335,11 +338,11 @@ class ChunkPool:
         return NoSpace(
             f"no free chunk: {self._message}" if self._message else "no free chunk is left in the pool",
             where=str(self._root),
-            todo="Delete volumes, enlarge pool.size, or add chunkservers",
+            todo="Delete volumes, enlarge chunk_files.size, or add chunkservers",
         )
 
     def recycle(self, path: Path) -> None:
-        """Return a chunk file to the pool for cleaning, or delete it if it is a layer or the pool exceeds `pool.size`.
+        """Return a chunk file to the pool for cleaning, or delete it if it is a layer or the pool is too large.
 
         Raises:
             OSError: The file cannot be moved or deleted.
@@ -391,7 +394,7 @@ class ChunkPool:
     # ---- Space for layers
 
     def set_layer_bytes(self, size: int) -> None:
-        """Resize the pool to leave `size` bytes of `pool.size` to layers. Call it regularly. May raise DiskFailed."""
+        """Resize the pool to leave `size` bytes of its space to layers. Call it regularly. May raise DiskFailed."""
         before, self.layer_share = self.layer_share, min(size // FILE_SIZE, self._size - 1)
         self._layer_credit = 0
         if self.layer_share < before:
@@ -538,7 +541,7 @@ class ChunkPool:
     def _format_batch(self, *, first: bool = False) -> bool:
         """Preallocate a few chunk files, and return whether any were created.
 
-        With `first`, stop at the `pool.first_batch` files that the chunkserver needs to become ready.
+        With `first`, stop at the `chunk_files.first_batch` files that the chunkserver needs to become ready.
         """
         total = self._total
         goal = min(self._config.first_batch, self._target) if first else self._target
@@ -563,8 +566,8 @@ class ChunkPool:
             if error.errno not in NO_SPACE:
                 raise
             self._message = (
-                f"the file system is full after {total + len(created)} of {self._target} chunks of pool.size; "
-                "free space or set a smaller pool.size"
+                f"the file system is full after {total + len(created)} of {self._target} chunks of chunk_files.size; "
+                "free space or set a smaller chunk_files.size"
             )
             self._retry_at = time.monotonic() + _FORMAT_RETRY_SECONDS
         if count := len(created):
@@ -585,7 +588,7 @@ class ChunkPool:
             return False
         self._size = files + self.layer_share
         _log.warning(
-            "the chunk pool is smaller than planned, so that enough of the shared file system stays free",
+            "there are fewer chunk files than planned, so that enough of the shared file system stays free",
             size=format_size(self._size * FILE_SIZE),
             planned=format_size(self._provisional.files * FILE_SIZE),
             hint="To enlarge it, free space and change the percentage",

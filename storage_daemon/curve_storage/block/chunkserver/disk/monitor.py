@@ -32,12 +32,12 @@ class DiskMonitor(DiskHealth):
         status = self._pool.status()
         if status.formatting:
             return NoSpace(
-                f"the chunk pool is still being preallocated ({status.format_percent}% done)",
+                f"the chunk files are still being preallocated ({status.format_percent}% done)",
                 todo="Retry in a few seconds",
             )
         return NoSpace(
-            f"the chunk pool is used up ({status.free} of {status.total} chunks free, {status.reserve} in reserve)",
-            todo="Delete volumes, add chunkservers, or enlarge pool.size",
+            f"the chunk files are used up ({status.free} of {status.total} chunks free, {status.reserve} in reserve)",
+            todo="Delete volumes, add chunkservers, or enlarge chunk_files.size",
         )
 
     def state(self) -> tuple[mds_pb2.DiskState.ValueType, str]:
@@ -45,9 +45,7 @@ class DiskMonitor(DiskHealth):
         full = status.full and not status.formatting
         if full != self._was_full:
             self._was_full = full
-            log.warning(
-                "the chunk pool is used up" if full else "the chunk pool has free chunks again", free=status.free
-            )
+            log.warning("the chunk files are used up" if full else "chunk files are free again", free=status.free)
         base_state = super().state()
         if base_state[0] != mds_pb2.DISK_STATE_NORMAL:
             return base_state
@@ -59,5 +57,5 @@ class DiskMonitor(DiskHealth):
                 f"acknowledged writes of {self.copysets_with_deferred_writes} copysets wait for space",
             )
         if status.formatting:
-            return mds_pb2.DISK_STATE_FORMATTING, f"preallocating the chunk pool: {status.format_percent}% done"
+            return mds_pb2.DISK_STATE_FORMATTING, f"preallocating chunk files: {status.format_percent}% done"
         return mds_pb2.DISK_STATE_NORMAL, status.message

@@ -1,4 +1,4 @@
-"""Turn a `pool.size` that is a percentage of the free space into a number of chunk files, and remember the result.
+"""Turn a `chunk_files.size` that is a percentage of the free space into a number of files, and remember the result.
 
 A pool here is a chunkserver's set of preallocated chunk files (see `file_pool`), not a pool of copysets.
 
@@ -36,7 +36,7 @@ class PoolSize:
     """The size of a pool.
 
     Attributes:
-        setting: The value of `pool.size` from which it was calculated.
+        setting: The value of `chunk_files.size` from which it was calculated.
         files: The number of chunk files.
         is_shared: Whether the pool must leave headroom on its file system (see `system.headroom`).
         disk_bytes: The size that the file system had.
@@ -99,8 +99,8 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     if size // FILE_SIZE < MIN_FILES:
         kept = f", of which {headroom.KEEP_FREE:.0%} must stay free because other programs use it" if shared else ""
         raise ConfigError(
-            f"pool.size: {setting!r} leaves no space for chunks: {format_size(free)} is free on a file system of "
-            f"{format_size(total)}{kept}",
+            f"chunk_files.size: {setting!r} leaves no space for chunks: {format_size(free)} is free on a file system "
+            f"of {format_size(total)}{kept}",
             where=str(root),
             todo="Free space, use another disk, or give the pool a size instead of a percentage",
         )

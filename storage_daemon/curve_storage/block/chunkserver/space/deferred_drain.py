@@ -140,7 +140,7 @@ class DeferredWriteDrainer:
         for group in waiting - self._waiting:
             log.warning(
                 "acknowledged writes are waiting for space on this disk; no data was lost", group=group,
-                hint="Delete volumes, add chunkservers, or enlarge pool.size",
+                hint="Delete volumes, add chunkservers, or enlarge chunk_files.size",
             )  # fmt: skip
         for group in self._waiting - waiting:
             log.info("acknowledged writes are no longer waiting for space", group=group)

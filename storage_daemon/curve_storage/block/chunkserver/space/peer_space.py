@@ -167,7 +167,7 @@ class SpaceNotices:
         return NoSpace(
             f"another chunkserver of the copyset has space for only {self.peer_capacity(copyset)} new chunks",
             where=copyset.path.name,
-            todo="Delete volumes, add chunkservers, or enlarge pool.size there",
+            todo="Delete volumes, add chunkservers, or enlarge chunk_files.size there",
         )
 
     def peer_capacity(self, copyset: Copyset) -> int:
@@ -188,5 +188,5 @@ def _backlog_error(where: str) -> StoreReadOnly:
     return StoreReadOnly(
         "new writes are rejected while acknowledged writes wait for space",
         where=where,
-        todo="Delete volumes, add chunkservers, or enlarge pool.size",
+        todo="Delete volumes, add chunkservers, or enlarge chunk_files.size",
     )
