@@ -8,6 +8,7 @@ from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
 from curve_csi.snapshots.barrier import Barrier
 from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
+from curve_storage import sector_size
 from curve_storage.client.backups import BackupClient
 from curve_storage.clock import SystemClock
 from curve_storage.config import TlsFiles
@@ -39,6 +40,12 @@ def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: 
         raise AlreadyExists(
             f"{'an encrypted' if found.encrypted else 'a'} volume of this name exists with {format_size(found.size)} "
             f"in pool {found.pool}, and was created {f'from {source}' if source else 'empty'}",
+            where=wanted.labels[NAME_LABEL],
+            todo="Choose another name, or delete that volume first",
+        )
+    if not source and (sector := sector_size.parse(found.labels)) != sector_size.parse(wanted.labels):
+        raise AlreadyExists(
+            f"a volume of this name exists with {sector}-byte sectors",
             where=wanted.labels[NAME_LABEL],
             todo="Choose another name, or delete that volume first",
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
@@ -21,6 +22,7 @@ from curve_csi.spec import topology, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
+from curve_storage import sector_size
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
@@ -40,6 +42,18 @@ _SHARING = {
 
 def _published_nodes(volume: mds.Volume) -> list[str]:
     return [each.node for each in volume.shared] or ([volume.attached_node] if volume.attached_node else [])
+
+
+def _check_sector_size(volume: mds.Volume, attributes: Mapping[str, str]) -> None:
+    """Raise FailedPrecondition if a PersistentVolume states another sector size than its volume has."""
+    actual = sector_size.parse(volume.labels)
+    if sector_size.PARAMETER in attributes and (stated := sector_size.parse(attributes)) != actual:
+        raise FailedPrecondition(
+            f"cannot attach the volume: it has {actual}-byte sectors, but its PersistentVolume states {stated}",
+            where=volume.path,
+            todo="Correct the PersistentVolume. If a restore of the metadata has lost the volume's labels, pass "
+            f"`--label {sector_size.PARAMETER}={stated}` to `curve metadata adopt`",
+        )
 
 
 class ControllerService(csi_pb2_grpc.ControllerServicer):
@@ -128,6 +142,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                     todo="If a restore of the metadata has skipped copysets, repeat it with them, because they have "
                     "the key. To encrypt a plain volume, clone it into an encrypted class",
                 )
+            _check_sector_size(volume, request.volume_context)
             if not await self._nodes.exists(request.node_id):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             if volume.attached_node == request.node_id and volume.read_only_attach != read_only:
@@ -296,5 +311,5 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.Volume(
             capacity_bytes=volume.size,
             volume_id=str(await self._backend.id_of(volume)),
-            volume_context={PATH: volume.path},
+            volume_context=sector_size.inherit({PATH: volume.path}, volume.labels),
         )

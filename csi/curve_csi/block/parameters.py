@@ -10,7 +10,7 @@ from curve_csi.block import io_limits
 from curve_csi.block.capabilities import FILESYSTEMS
 from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
-from curve_storage import snapshot_space
+from curve_storage import sector_size, snapshot_space
 from curve_storage.errors import InvalidArgument
 
 WRITE_OWNERSHIP = "writeOwnership"
@@ -27,6 +27,7 @@ _IMMUTABLE = (
     ENCRYPTED,
     WRITE_OWNERSHIP,
     snapshot_space.PARAMETER,
+    sector_size.PARAMETER,
 )
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
 COPIED = "copied"
@@ -51,7 +52,7 @@ class Parameters:
         on_delete: "trash" keeps a deleted volume in the trash; "purge" frees its space immediately.
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
         write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
-        labels: The settings that the MDS reads from the labels of the volume.
+        labels: The settings that are stored as labels of the volume.
     """
 
     pool: str = ""
@@ -142,5 +143,5 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         write_ownership=write_ownership_of(own),
         encrypted=own.get(ENCRYPTED) == "true",
         limits=io_limits.parse(own, "StorageClass parameters"),
-        labels=snapshot_space.select_label(own),
+        labels=sector_size.with_label(snapshot_space.select_label(own), sector_size.parse(own)),
     )

@@ -502,7 +502,7 @@ class Target(_message.Message):
     """If absent, like the source. An encrypted volume gets a new data key."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """No labels are inherited from the source."""
+        """Only sectorSize is inherited from the source."""
 
     @_builtins.property
     def throttle(self) -> _mds_pb2.Throttle: ...

@@ -80,7 +80,7 @@ async def create(run: TaskRun) -> None:
         size=max(target.size, task.source.size),
         owner=target.owner,
         pool=target.pool,
-        labels=target.labels,
+        labels=task.target_labels,
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )

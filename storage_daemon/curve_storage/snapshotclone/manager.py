@@ -12,6 +12,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from curve_storage import sector_size
 from curve_storage.client.backups import name_tag, reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
@@ -242,7 +243,8 @@ class Manager:
             if snapshot is None:
                 raise
             # A snapshot can outlive its volume.
-            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms)
+            labels = sector_size.with_label({}, snapshot.sector_size or sector_size.DEFAULT_BYTES)
+            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms, labels=labels)
         if volume.directory:
             raise InvalidArgument("this is a directory", where=volume.path, todo="Give the path of a volume")
         header = BackupHeader(

@@ -202,7 +202,7 @@ async def publish(run: TaskRun) -> None:
         await _fence_and_release(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
         await namespace.UpdateVolume(
-            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
+            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=run.task.target_labels)
         )
         if target.replaces:
             await run.context.table.confirm_leadership()

@@ -67,7 +67,6 @@ class VolumeHostConfig(ConfigModel):
         default=True,
         description="Let mounts cache metadata under a lease; if false, every open asks the metaservers",
     )
-    loop_block_size: int = Field(default=4096, description="Logical block size of loop devices in bytes: 512 or 4096")
     open_timeout: float = Field(
         default=60.0, gt=0, description="Timeout in seconds for opening a volume or file system"
     )

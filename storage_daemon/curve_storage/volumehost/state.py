@@ -17,6 +17,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from curve_storage import sector_size
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.system import mirrored_file
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
@@ -59,6 +60,7 @@ class VolumeState:
     read_only: bool
     phase: Phase
     size: int = 0
+    sector_bytes: int = sector_size.DEFAULT_BYTES
     generation: int = 0
     takeovers: int = 0
     fenced: bool = False

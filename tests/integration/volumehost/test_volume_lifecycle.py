@@ -45,18 +45,6 @@ def remains(node: Any) -> list[str]:
     )
 
 
-@pytest.mark.slow
-def test_loop_block_size_512_allows_512_byte_direct_writes(make_node: MakeNode) -> None:
-    node = make_node(start=False)
-    node.config.write_text(json.dumps({**json.loads(node.config.read_text()), "loop_block_size": 512}))
-    node.start_keeper()
-    node.start_host()
-    node.create(1, 16 * MiB)
-    command("dd", "if=/dev/urandom", f"of={node.attach(1).device}", "bs=512", "seek=1", "count=1", "oflag=direct")
-    with (node.devices / "1").open("rb") as volume:
-        assert [any(volume.read(512)) for _ in range(3)] == [False, True, False]
-
-
 def test_attach_and_detach_are_idempotent(node: Any, tmp_path: Path) -> None:
     node.create(1, 64 * MiB)
     first = node.attach(1, epoch=3)

@@ -77,6 +77,8 @@ def test_example_manifest_is_valid(path: Path) -> None:
             assert claims == names_of_kind("PersistentVolumeClaim", [path])
         elif item["kind"] == "ClusterRole":
             assert all(rule.keys() == {"apiGroups", "resources", "verbs"} for rule in item["rules"])
+        elif item["kind"] == "StorageProfile":
+            assert item["metadata"]["name"] in names_of_kind("StorageClass", MANIFESTS)
         # e2e/tests/test_shared_disk.py applies these.
         elif item["kind"] in ("Lease", "Role", "RoleBinding", "Service", "ServiceAccount", "StatefulSet"):
             continue

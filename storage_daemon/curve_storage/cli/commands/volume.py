@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from curve_storage import sector_size
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
@@ -70,6 +71,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("id", str(data["id"])),
             ("kind", "directory" if data["directory"] else "volume"),
             ("size", "" if data["directory"] else f"{size(data['size'])} ({data['size']} bytes)"),
+            ("sector size", "" if data["directory"] else f"{sector_size.parse(data['labels'])} bytes"),
             ("allocated", _space(data, "allocated")),
             ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if data["sn"] else ""),
             ("charged", _space(data, "charged")),
@@ -126,17 +128,19 @@ def create(
     iops: Annotated[int, typer.Option(help="Limit on I/O operations per second. 0 means no limit.")] = 0,
     bandwidth: Annotated[str, typer.Option(help="Limit on bytes per second, such as 100Mi.")] = "",
     encrypted: Annotated[bool, typer.Option("--encrypted", help="Encrypt its data. The MDS needs a keyring.")] = False,
+    sector: Annotated[int | None, typer.Option("--sector-size", help="512 or 4096 bytes. Default: 4096.")] = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Create a thin-provisioned volume. Disk space is allocated when it is first written."""
+    labels = parse_labels(label or [])
     request = mds_pb2.CreateVolumeRequest(
         path=path,
         size=parse_size(size),
         owner=owner,
         pool=pool,
-        labels=parse_labels(label or []),
+        labels=labels if sector is None else sector_size.with_label(labels, sector),
         throttle=_throttle(iops, bandwidth),
         create_parents=parents,
         encrypted=encrypted,

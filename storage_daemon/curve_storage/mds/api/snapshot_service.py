@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from curve_storage import sector_size
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import NotFound
 from curve_storage.mds.api import convert
@@ -58,6 +59,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
         volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,
         encrypted=entry.data_key is not None,
+        sector_size=sector_size.parse(entry.labels),
         written_after=sum(size for birth, size in (layers or {}).items() if snapshot.sn < birth <= following),
     )
 

@@ -14,6 +14,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
+from curve_storage import sector_size
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import AlreadyExists, FailedPrecondition, FullCopyRequired, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
@@ -151,6 +152,7 @@ class Clones:
                 todo="Make a full copy instead",
             )
         names = paths.split_new(target.path)
+        labels = sector_size.inherit(target.labels, source.labels)
         inherited = context.ledger.inheritance(volume, (snapshot or source).size)
         with context.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
@@ -163,7 +165,7 @@ class Clones:
             await self._facts.record(volume, timeout)
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
-                size=size, pool=source.pool, labels=target.labels, iops=target.iops,
+                size=size, pool=source.pool, labels=labels, iops=target.iops,
                 bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin, data_key=source.data_key,
             )  # fmt: skip
             entry = await self._with_pending_clone(entry, snapshot)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage import snapshot_space
+from curve_storage import sector_size, snapshot_space
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -141,6 +141,7 @@ class Namespace:
         pool = pool or DEFAULT_POOL
         paths.check_size(size, self._context.config, where=path)
         snapshot_space.select_label(labels or {})
+        sector = sector_size.parse(labels or {})
         parent = await self.resolve_parent(names, create_parents, owner)
         async with self._context.directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
@@ -150,7 +151,9 @@ class Namespace:
                     raise AlreadyExists(
                         "cannot create the volume: another one has this path", where=path, todo="Choose another path"
                     )
-                return self._check_matches(existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted)
+                return self._check_matches(
+                    existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted, sector=sector
+                )
             keys, rng = self._context.master_keys, self._context.rng
             data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
             with self._context.reserve_space(pool, size, tenant_of(owner, labels or {})):
@@ -234,7 +237,7 @@ class Namespace:
             )
 
     def _check_matches(
-        self, existing: EntryRecord, path: str, *, size: int, owner: str, pool: str, encrypted: bool
+        self, existing: EntryRecord, path: str, *, size: int, owner: str, pool: str, encrypted: bool, sector: int
     ) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
@@ -248,6 +251,7 @@ class Namespace:
                 ("owner", existing.owner or "(none)", owner or "(none)"),
                 ("pool", existing.pool, pool),
                 ("encryption", "on" if existing.data_key else "off", "on" if encrypted else "off"),
+                ("sector size", sector_size.parse(existing.labels), sector),
                 ("source", existing.origin.name if existing.origin else "(none)", "(none)"),
             )
             if have != want
@@ -482,6 +486,7 @@ class Namespace:
             entry = self.find_volume("", entry.id)
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
             snapshot_space.select_label(merged)
+            sector_size.parse(merged)
             iops, rate = throttle if throttle is not None else (entry.iops, entry.bytes_per_second)
             changed = msgspec.structs.replace(entry, labels=merged, iops=iops, bytes_per_second=rate)
             if changed != entry:

@@ -220,9 +220,8 @@ class Attachment(SupervisedProcess):
             )
         device = await self.loop_device()
         if device is None:
-            block = self._context.config.loop_block_size
             device = await asyncio.to_thread(
-                loop.attach, self.file, read_only=self.state.read_only, block_size=0 if block == 512 else block
+                loop.attach, self.file, read_only=self.state.read_only, block_size=self.state.sector_bytes
             )
             self._save_loop_device(device)
         else:
@@ -303,9 +302,9 @@ class Attachment(SupervisedProcess):
         )
 
     def _observe(self, report: dict[str, Any]) -> None:
-        """Take note of a data process's status report, and save the volume's size and fencing state if they changed.
+        """Take note of a data process's status report, and save changes of the volume's sizes and fencing state.
 
-        A later volume host needs both even if no data process is running.
+        A later volume host needs them even if no data process is running.
         """
         super()._observe(report)
         self.path = self.where = str(report.get("path") or self.path)
@@ -319,6 +318,8 @@ class Attachment(SupervisedProcess):
             )
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
+        if (sector_bytes := report.get("sector_size")) and sector_bytes != self.state.sector_bytes:
+            self._save(sector_bytes=sector_bytes)
 
     async def sync_keeper(self, names: dict[str, Any]) -> None:
         if self.state.phase is Phase.ATTACHED:
