@@ -291,6 +291,8 @@ csi:
     # The maximum number of attached volumes per node, which the scheduler enforces. With 0, it is one volume per 384
     # MiB of the node's memory, but at least 8 and at most 256.
     maxVolumes: 0
+    # How often the file system of each mounted block volume is trimmed, which frees deleted data. 0 means never.
+    trimIntervalHours: 168
     resources:
       requests: {cpu: 40m, memory: 80Mi}
     nodeSelector: {}

@@ -26,6 +26,8 @@ class Options:
     mounts: Path = Path("/var/lib/curve/filesystems")
     node: str = ""
     max_volumes: int = 0
+    trim_interval: float = 0.0
+    trim_state: Path = Path("/var/lib/curve/trim.json")
     registration: tuple[Path, ...] = ()
     kubelet: Path = Path("/var/lib/kubelet")
     kubelet_endpoint: str = ""
@@ -75,6 +77,16 @@ def parse(arguments: list[str]) -> Options:
         "--registration-dir", type=Path, action="append", default=[],
         help="the kubelet's plugins_registry directory; repeat the option if it differs between nodes (node)",
     )  # fmt: skip
+    parser.add_argument(
+        "--trim-interval",
+        type=float,
+        default=0.0,
+        metavar="SECONDS",
+        help="how often each staged file system is trimmed; 0 disables this (block node)",
+    )
+    parser.add_argument(
+        "--trim-state", type=Path, default=Options.trim_state, help="file for the progress of trims (block node)"
+    )
     parser.add_argument("--kubelet-dir", type=Path, default=Options.kubelet)
     parser.add_argument("--kubelet-endpoint", default="", help="the CSI socket's path as the kubelet sees it")
     parser.add_argument(
@@ -131,6 +143,8 @@ def parse(arguments: list[str]) -> Options:
         mounts=found.mounts_dir,
         node=found.node_id,
         max_volumes=found.max_volumes,
+        trim_interval=found.trim_interval,
+        trim_state=found.trim_state,
         registration=tuple(found.registration_dir),
         kubelet=found.kubelet_dir,
         kubelet_endpoint=found.kubelet_endpoint,
@@ -154,6 +168,8 @@ def parse(arguments: list[str]) -> Options:
             where="--node-loss-after",
             todo="Pass both",
         )
+    if not options.trim_interval >= 0:
+        raise ConfigError("the interval must not be negative", where="--trim-interval", todo="Use 0 to disable trims")
     if options.role in ("controller", "all") and options.client is None:
         raise ConfigError("the controller needs --client", where="curve-csi", todo="Pass the client configuration")
     if options.role in ("node", "all") and not options.node:

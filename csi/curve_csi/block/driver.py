@@ -15,6 +15,7 @@ from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
 from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.block.trash import read_persistent_volume
+from curve_csi.block.trim import Trimmer
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
@@ -23,6 +24,7 @@ from curve_csi.services import BackgroundTask, Services
 from curve_kube import credentials
 from curve_kube.client import RestClient
 from curve_storage.client.cluster import Cluster
+from curve_storage.clock import SystemClock
 
 
 def _controller(
@@ -42,6 +44,8 @@ def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tup
     max_volumes = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     service = NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes)
     tasks: list[BackgroundTask] = [partial(service.devices.resume, host)]
+    if options.trim_interval:
+        tasks.append(Trimmer(host, service.trim_gate, options.trim_interval, options.trim_state, SystemClock()).run)
     if options.ownership_port:
         api = OwnershipApi(host, RestClient(credentials.in_cluster(), short_lived=True), options.driver)
         tasks.append(partial(api.serve, options.ownership_port))

@@ -14,6 +14,7 @@ from typing import Any
 from curve_csi.block import blank_check, capabilities, filesystem, parameters, volume_id
 from curve_csi.block.controller import EPOCH, SHARED, WRITTEN
 from curve_csi.block.device_holder import DeviceHolder
+from curve_csi.block.trim import TrimGate
 from curve_csi.host import mounts
 from curve_csi.host.usage import usage_of
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -74,6 +75,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._max_volumes = max_volumes
         self._locks = OperationLocks()
         self.devices = DeviceHolder()
+        self.trim_gate = TrimGate()
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: Any) -> csi.NodeStageVolumeResponse:
         require(request.volume_id, "volume_id")
@@ -81,7 +83,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         capability = capabilities.check_one(request.volume_capability)
         refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         with self._locks.hold(request.volume_id, "NodeStageVolume") as report_step:
-            await self._attach_and_stage(request, staging, capability, report_step)
+            async with self.trim_gate.closed(staging):
+                await self._attach_and_stage(request, staging, capability, report_step)
         return csi.NodeStageVolumeResponse()
 
     async def _attach_and_stage(
@@ -245,7 +248,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         staging = require(request.staging_target_path, "staging_target_path")
         with self._locks.hold(request.volume_id, "NodeUnstageVolume"):
-            await mounts.unmount(staging)
+            async with self.trim_gate.closed(staging):
+                await mounts.unmount(staging)
             mounts.remove_mount_point(staging)
             try:
                 number = volume_id.parse(request.volume_id).number
@@ -275,7 +279,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 or _find_defect(attachment, epoch)
                 or not (block or mounts.mount_at(staging))
             ):
-                attachment = await self._attach_and_stage(request, staging, capability, report_step)
+                async with self.trim_gate.closed(staging):
+                    attachment = await self._attach_and_stage(request, staging, capability, report_step)
             if attachment is None or not attachment.device:
                 raise FailedPrecondition(
                     "the volume is not staged on this node", where=request.volume_id, todo="Call NodeStageVolume first"

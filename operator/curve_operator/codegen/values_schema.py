@@ -179,7 +179,13 @@ def _csi() -> Schema:
             controller=_closed(install=AUTOMATIC, replicas={"type": "integer", "minimum": 1}, **SIDECAR),
             metadata=_switch("tlsSecret", "caCert", tlsSecret=STRING, caCert=STRING, clientsFrom=PEERS, **SIDECAR),
         ),
-        node=_closed(**POD, httpPort=PORT, updateStrategy=strategy, maxVolumes=_integer(0, 10000)),
+        node=_closed(
+            **POD,
+            httpPort=PORT,
+            updateStrategy=strategy,
+            maxVolumes=_integer(0, 10000),
+            trimIntervalHours=_integer(0, 8760),
+        ),
         volumehost=_closed(
             **POD,
             **EXTRAS,

@@ -25,7 +25,7 @@ EXAMPLES = ROOT / "examples"
 # test_systemd_units.py checks the daemons' configuration files.
 FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
 HELM_VALUES = [
-    path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster")
+    path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster", "trim")
 ]
 # These belong to other tools. tests/unit/charts/test_release.py renders the Helm values in them, and
 # e2e/tests/cloudnative_pg.py applies those of CloudNativePG.

@@ -40,6 +40,7 @@ sidecars:
 node:
   httpPort: 19812
   maxVolumes: 177
+  trimIntervalHours: 31
   resources: {requests: {cpu: 22m, memory: 98Mi}}
   nodeSelector: {node-selector: "yes"}
   tolerations: [{key: node-taint, operator: Exists}]
