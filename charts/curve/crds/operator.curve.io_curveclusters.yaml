@@ -635,7 +635,7 @@ spec:
                                 minimum: 1
                                 type: integer
                               pool:
-                                maxLength: 48
+                                maxLength: 24
                                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                                 type: string
                                 description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
@@ -667,7 +667,7 @@ spec:
                                 description: Percentage of the free space at the first start to preallocate, instead
                                   of a size. If the file system holds other data, at least a fifth of it stays free
                               pool:
-                                maxLength: 48
+                                maxLength: 24
                                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                                 type: string
                                 description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
@@ -702,7 +702,7 @@ spec:
                           minimum: 1
                           type: integer
                         pool:
-                          maxLength: 48
+                          maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
                           description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
@@ -733,7 +733,7 @@ spec:
                           description: Percentage of the free space at the first start to preallocate, instead of
                             a size. If the file system holds other data, at least a fifth of it stays free
                         pool:
-                          maxLength: 48
+                          maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
                           description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
@@ -786,7 +786,7 @@ spec:
                           minimum: 1
                           type: integer
                         pool:
-                          maxLength: 48
+                          maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
                           description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
@@ -837,7 +837,7 @@ spec:
                       description: A group of disks in which block volumes are stored with the same number of replicas.
                       properties:
                         name:
-                          maxLength: 48
+                          maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
                         replicas:

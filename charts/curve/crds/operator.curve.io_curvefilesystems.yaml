@@ -189,7 +189,7 @@ spec:
                       maxLength: 4096
                       type: string
                   pool:
-                    maxLength: 48
+                    maxLength: 24
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     type: string
                     description: Pool of the volume. Defaults to the pool default. A change applies only to stores
