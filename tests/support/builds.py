@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "fd191a315e4189722d041899dd568ba48fb27e0b"
+PREVIOUS_COMMIT = "abcfec7c79dd5918c3a891ee06b67dcb4cad5251"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
