@@ -178,9 +178,11 @@ def simulated_files(world: Any) -> Iterator[None]:
             history.overdue_recalls.append(period)
 
         async def recall() -> None:
-            await recall_locks(self, ino)
-            timer.cancel()
-            period.done = history.now()
+            try:
+                await recall_locks(self, ino)
+            finally:
+                timer.cancel()
+                period.done = history.now()
 
         # The timer starts outside the task, which a pause of the process can delay.
         timer = asyncio.get_running_loop().call_later(1.9, become_overdue)
