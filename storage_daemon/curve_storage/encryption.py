@@ -165,9 +165,9 @@ class KeyWrapper:
     def names(self) -> list[str]:
         return sorted(self._fingerprints)
 
-    def fingerprint(self, name: str) -> bytes:
-        """Return the public value that identifies a master key of the keyring, whatever its name."""
-        return self._fingerprints[name]
+    def fingerprint(self, name: str) -> str:
+        """Return the public value that identifies a master key of the keyring under any name, in hexadecimal."""
+        return self._fingerprints[name].hex()
 
     def find_master(self, wrapped: WrappedKey) -> str:
         """Return the name under which the keyring has the master key of `wrapped`, or "" if it lacks that key."""

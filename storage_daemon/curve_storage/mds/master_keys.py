@@ -48,7 +48,7 @@ class MasterKeys:
         self.wrapper = KeyWrapper(None)
         self.error: ConfigError | None = None
         self._keyring: Keyring | None = None
-        self._ever_read: dict[bytes, KeyWrapper] = {}
+        self._ever_read: dict[str, KeyWrapper] = {}
         """A wrapper for each master key that this process has read, by fingerprint. Only `rewrap` uses them."""
 
     def update(self, loaded: Keyring) -> None:
@@ -103,7 +103,7 @@ class MasterKeys:
         needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
         required = dict.fromkeys(_last_active(tables), "that was active last")
         required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
-        absent = required.keys() - {*map(self._fingerprint, self.wrapper.names), *self._keyring.lost}
+        absent = required.keys() - {*map(self.wrapper.fingerprint, self.wrapper.names), *self._keyring.lost}
         if not absent:
             return self._check_active_key(tables, self._keyring)
         return FailedPrecondition(
@@ -114,7 +114,7 @@ class MasterKeys:
 
     def _check_active_key(self, tables: Tables, loaded: Keyring) -> FailedPrecondition | None:
         activations = _activations(tables)
-        own = activations.get(self._fingerprint(loaded.active))
+        own = activations.get(self.wrapper.fingerprint(loaded.active))
         if own is None or all(value <= own or key in ("", *loaded.lost) for key, value in activations.items()):
             return None
         return FailedPrecondition(
@@ -134,7 +134,7 @@ class MasterKeys:
         """
         if self.error is not None or not self.wrapper.active or self._is_recorded(tables) or self.check_keyring(tables):
             return None
-        return _ACTIVATION + self._fingerprint(self.wrapper.active), _latest_activation(tables) + 1
+        return _ACTIVATION + self.wrapper.fingerprint(self.wrapper.active), _latest_activation(tables) + 1
 
     def accepted_key(self, tables: Tables) -> str | None:
         """Return the fingerprint of the recorded active key, or "". Return None if no keyring is configured."""
@@ -143,11 +143,8 @@ class MasterKeys:
         recorded = _last_active(tables)
         return recorded.pop() if len(recorded) == 1 else ""
 
-    def _fingerprint(self, name: str) -> str:
-        return self.wrapper.fingerprint(name).hex()
-
     def _is_recorded(self, tables: Tables) -> bool:
-        return _last_active(tables) == {self._fingerprint(self.wrapper.active)}
+        return _last_active(tables) == {self.wrapper.fingerprint(self.wrapper.active)}
 
     def needs_rewrap(self, tables: Tables, wrapped: WrappedKey) -> bool:
         """Return whether a data key can be wrapped again with a newer master key.
@@ -156,7 +153,7 @@ class MasterKeys:
         """
         if self.is_lost(wrapped):
             # This cannot wait for an unfinished rotation, because only this process still has the master key.
-            is_due = wrapped.fingerprint in self._ever_read
+            is_due = wrapped.fingerprint.hex() in self._ever_read
         else:
             # Any other removed key may have leaked, and its holder could plant a data key of their choice.
             is_due = not wrapped.previous and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
@@ -165,7 +162,7 @@ class MasterKeys:
     def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey | None:
         """Return the same data key under the active master key, with `previous` set. Return None if it is damaged."""
         try:
-            new = self.wrapper.wrap(self._ever_read[wrapped.fingerprint].unwrap(wrapped, where))
+            new = self.wrapper.wrap(self._ever_read[wrapped.fingerprint.hex()].unwrap(wrapped, where))
         except Corruption as error:
             log.error("cannot move a data key to the active master key", error=str(error))
             return None
@@ -179,7 +176,7 @@ class MasterKeys:
         current = {self.wrapper.find_master(wrapped) or wrapped.master}
         if not wrapped.previous:
             return current
-        previous = {name for name in self.wrapper.names if self._fingerprint(name) == wrapped.previous}
+        previous = {name for name in self.wrapper.names if self.wrapper.fingerprint(name) == wrapped.previous}
         return current | (previous or {wrapped.previous})
 
 

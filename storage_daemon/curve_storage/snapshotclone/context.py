@@ -106,7 +106,7 @@ class TermContext:
         sealer = self.repository.sealer
         if name := sealer.active_key:
             uses = await self.mds.admin.ListKeys(mds_pb2.Empty())
-            fingerprint = KeyWrapper(sealer.keyring).fingerprint(name).hex()
+            fingerprint = KeyWrapper(sealer.keyring).fingerprint(name)
             if uses.HasField("accepted_key") and uses.accepted_key != fingerprint:
                 raise Unavailable(
                     f"cannot encrypt the backup: the MDS does not accept the service's active key {name!r}",

@@ -62,7 +62,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def _fingerprints(sealer: Sealer) -> dict[str, str]:
     wrapper = KeyWrapper(sealer.keyring)
-    return {name: wrapper.fingerprint(name).hex() for name in wrapper.names}
+    return {name: wrapper.fingerprint(name) for name in wrapper.names}
 
 
 def _tag_of(cluster_id: str) -> str:

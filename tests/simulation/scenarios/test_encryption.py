@@ -352,7 +352,7 @@ async def lose_active_key(admin: Administrator, old: Keyring) -> None:
     new = KeyWrapper(admin.world.master_keys)
     for each in admin.world.mds:
         admin.crash(each.process)
-    await set_keyring(admin, Keyring(old.active, old.keys, (new.fingerprint(new.active).hex(),)))
+    await set_keyring(admin, Keyring(old.active, old.keys, (new.fingerprint(new.active),)))
     assert any(each.missing for each in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).keys)
 
 
