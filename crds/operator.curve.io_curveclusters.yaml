@@ -830,7 +830,7 @@ spec:
                   pools:
                     default:
                     - name: default
-                      replicas: 3
+                      local: false
                     description: The pools from which StorageClasses choose. Each disk belongs to one. The list
                       must include the pool default
                     items:
@@ -840,12 +840,17 @@ spec:
                           maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
+                        local:
+                          default: false
+                          description: Store each volume once, on the node of its pod. The volume is lost with that
+                            node or disk. It cannot change
+                          type: boolean
                         replicas:
-                          default: 3
-                          description: Number of replicas. 2 is refused, because both would be needed for any I/O
                           maximum: 7
                           minimum: 1
                           type: integer
+                          description: Number of replicas. Defaults to 3. 2 is refused, because both would be needed
+                            for any I/O
                         zones:
                           maximum: 7
                           minimum: 1
@@ -863,6 +868,13 @@ spec:
                       required:
                       - name
                       type: object
+                      x-kubernetes-validations:
+                      - message: 'the default pool cannot be local: add a pool with another name'
+                        rule: '!self.local || self.name != ''default'''
+                      - message: 'a local pool always has one replica: remove replicas, zones, copysets and scatterWidth'
+                        rule: '!self.local || !(has(self.replicas) || has(self.zones) || has(self.copysets) || has(self.scatterWidth))'
+                      - message: 'local cannot change: add a pool with another name instead'
+                        rule: self.local == oldSelf.local
                     maxItems: 16
                     type: array
                     x-kubernetes-list-map-keys:
@@ -1474,10 +1486,10 @@ spec:
           message: a cluster's name can have at most 30 characters, because pod names are derived from it
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.storage)
             || !has(oldSelf.spec.storage) || oldSelf.spec.storage.pools.all(old, self.spec.storage.pools.all(now,
-            now.name != old.name || (has(now.replicas) == has(old.replicas) && (!has(now.replicas) || now.replicas
-            == old.replicas) && has(now.zones) == has(old.zones) && (!has(now.zones) || now.zones == old.zones)
-            && has(now.copysets) == has(old.copysets) && (!has(now.copysets) || now.copysets == old.copysets)))
-            || !(old.name == ''default'' || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)))'
+            now.name != old.name || ((has(old.replicas) ? old.replicas : 3) == (has(now.replicas) ? now.replicas
+            : 3) && has(now.zones) == has(old.zones) && (!has(now.zones) || now.zones == old.zones) && has(now.copysets)
+            == has(old.copysets) && (!has(now.copysets) || now.copysets == old.copysets))) || !(old.name == ''default''
+            || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)))'
           message: replicas, zones and copysets in storage.pools cannot change after the pool is created. Revert
             the change
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)

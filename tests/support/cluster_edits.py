@@ -193,6 +193,7 @@ EDITS = (
         Edit(f"storage.pools[].{key}", [{"name": "default", key: 1}], "cannot change after the pool is created")
         for key in ("replicas", "zones", "copysets")
     ),
+    Edit("storage.pools[].local", [{"name": "default"}, {"name": "local", "local": True}], why="it has no disks yet"),
     Edit("tls.enabled", False, "tls.enabled cannot change"),
     Edit("dataDir", "/srv/curve", "the data directory cannot change"),
     Edit("dataDir", "/var/lib/curve", why="what it is when none is given"),

@@ -25,6 +25,7 @@ from curve_operator.api.base import (
 )
 from curve_storage.pool_names import DEFAULT_POOL
 
+DEFAULT_REPLICAS = 3
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
 
@@ -42,7 +43,10 @@ ENDPOINTS = "spec.etcd.endpoints"
 _IS_CREATED = (
     f"old.name == '{DEFAULT_POOL}' || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)"
 )
-_IS_UNCHANGED = immutable("replicas", "zones", "copysets").replace("oldSelf.", "old.").replace("self.", "now.")
+_IS_UNCHANGED = (
+    f"(has(old.replicas) ? old.replicas : {DEFAULT_REPLICAS}) == (has(now.replicas) ? now.replicas : "
+    f"{DEFAULT_REPLICAS}) && " + immutable("zones", "copysets").replace("oldSelf.", "old.").replace("self.", "now.")
+)
 POOL_RULES = [
     rule(
         f"!({POOL_CREATED}) || !has(self.spec.storage) || !has(oldSelf.spec.storage)"
@@ -302,9 +306,31 @@ class ChunkserverClaimSet(VolumeClaimSet):
 class Pool(ApiModel):
     """A group of disks in which block volumes are stored with the same number of replicas."""
 
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                f"!self.local || self.name != '{DEFAULT_POOL}'",
+                "the default pool cannot be local: add a pool with another name",
+            ),
+            rule(
+                "!self.local || !(has(self.replicas) || has(self.zones) || has(self.copysets)"
+                " || has(self.scatterWidth))",
+                "a local pool always has one replica: remove replicas, zones, copysets and scatterWidth",
+            ),
+            rule("self.local == oldSelf.local", "local cannot change: add a pool with another name instead"),
+        )
+    )
     name: POOL_NAME
-    replicas: int = Field(
-        default=3, ge=1, le=7, description="Number of replicas. 2 is refused, because both would be needed for any I/O"
+    local: bool = Field(
+        default=False,
+        description="Store each volume once, on the node of its pod. The volume is lost with that node or disk. It "
+        "cannot change",
+    )
+    replicas: int | None = Field(
+        default=None,
+        ge=1,
+        le=7,
+        description="Number of replicas. Defaults to 3. 2 is refused, because both would be needed for any I/O",
     )
     zones: int | None = Field(
         default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans. Defaults to replicas"
@@ -313,6 +339,16 @@ class Pool(ApiModel):
         default=None, ge=1, le=100000, description="Fixed total number of copysets. By default it grows with the disks"
     )
     scatter_width: int | None = Field(default=None, ge=0, le=100)
+
+    @property
+    def replica_count(self) -> int:
+        """The number of replicas, with the default applied."""
+        return 1 if self.local else self.replicas or DEFAULT_REPLICAS
+
+    @property
+    def zone_count(self) -> int:
+        """The number of zones that each copyset spans, with the default applied."""
+        return self.zones or self.replica_count
 
 
 class Storage(Daemon):
@@ -366,7 +402,7 @@ class Storage(Daemon):
         description="The pools from which StorageClasses choose. Each disk belongs to one. The list must include the "
         "pool default",
         json_schema_extra={
-            "default": [{"name": DEFAULT_POOL, "replicas": 3}],
+            "default": [{"name": DEFAULT_POOL, "local": False}],
             "x-kubernetes-list-type": "map",
             "x-kubernetes-list-map-keys": ["name"],
             **rules(

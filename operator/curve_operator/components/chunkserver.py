@@ -52,7 +52,7 @@ def objects(context: PlanContext) -> list[Manifest]:
 def pools_of(storage: StorageSettings) -> list[CreatePool]:
     """Return the desired block pools, with the default pool first."""
     return [
-        CreatePool(pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0)
+        CreatePool(pool.name, pool.replica_count, pool.zone_count, pool.copysets or 0, pool.scatter_width or 0)
         for pool in storage.pools.values()
     ]
 
@@ -151,11 +151,12 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
 
 def _pools(reader: SpecReader, storage: Storage) -> dict[str, Pool]:
     for pool in storage.pools:
-        if (pool.zones or pool.replicas) > pool.replicas:
+        if pool.zone_count > pool.replica_count:
             reader.problems.append(
-                f"storage.pools[{pool.name}].zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
+                f"storage.pools[{pool.name}].zones {pool.zones} exceeds replicas {pool.replica_count}: give at "
+                "most replicas"
             )
-        if pool.replicas == 2:
+        if pool.replica_count == 2:
             reader.problems.append(
                 f"storage.pools[{pool.name}] has 2 replicas, so its volumes would stop when either fails: give 3, or "
                 "1 for data that may be lost"
@@ -188,7 +189,7 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
         )
     in_zones = {each.pool or DEFAULT_POOL for each in storage.volume_claim_sets or () if each.zones}
     for pool in storage.pools:
-        if pool.name in in_zones and (pool.zones or pool.replicas) < pool.replicas:
+        if pool.name in in_zones and pool.zone_count < pool.replica_count:
             reader.problems.append(
                 f"storage.pools[{pool.name}].zones {pool.zones} would let two replicas in one zone share a node: "
                 "remove it, or remove the zones of storage.volumeClaimSets"

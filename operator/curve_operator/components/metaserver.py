@@ -42,7 +42,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
             "no nodes for metaservers: list them in spec.nodes or metaserver.nodes, or set metaserver.volumeClaimSets"
         )
     default = storage.pools[DEFAULT_POOL]
-    replicas = given.pool.replicas or default.replicas
+    replicas = given.pool.replicas or default.replica_count
     zones = given.pool.zones or (replicas if given.pool.replicas else default.zones or replicas)
     count = sum(each.count for each in claim_sets) or given.count or max(replicas, len(nodes))
     if claim_sets and (given.count or given.nodes or given.directory):

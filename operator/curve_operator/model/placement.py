@@ -204,7 +204,7 @@ def _place_pool(
     before = {item.name for item in existing}
     existing = [item for item in existing if item.pool == pool.name]
     remembered = [item for item in remembered if item.pool == pool.name]
-    needed = pool.zones or pool.replicas
+    needed = pool.zone_count
     zones, notes = zones_of(requests, known, needed)
     domains = _failure_domains(remembered)
     for node, on_node in _failure_domains(existing).items():

@@ -26,6 +26,8 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
         ("bad", {"etcd": {"endpoints": ["a:1"], "volumeClaim": {}}}, "remove etcd.volumeClaim"),
         ("bad", {"metaserver": {"worker": {"config": {"http": "0.0.0.0:1"}}}}, "must not set http or mds"),
         ("bad", {"storage": {"nodeSelector": {}, "pools": [{"name": "hdd"}]}}, "lacks the default pool"),
+        ("bad", {"storage": {"pools": [{"name": "default", "local": True}]}}, "cannot be local"),
+        ("bad", {"storage": {"pools": [{"name": "a", "local": True, "replicas": 3}]}}, "always has one replica"),
         ("a" * 31, {}, "at most 30 characters"),
     ],
 )
@@ -93,6 +95,16 @@ def test_settings_of_an_added_pool_can_change_until_it_is_created(kubernetes: Co
 
     healthy(kubernetes, specs(3))
     assert list(refusals(kubernetes, specs(1))) == ["created"]
+
+
+def test_pool_cannot_become_local_or_replicated(kubernetes: ControlPlane) -> None:
+    def spec(**fields: Any) -> dict[str, Any]:
+        return {"storage": {**BASE["storage"], "pools": [{"name": "default"}, {"name": "created", **fields}]}}
+
+    healthy(kubernetes, {"to-local": spec(), "from-local": spec(local=True), "explicit": spec()})
+    edited = {"to-local": spec(local=True), "from-local": spec(), "explicit": spec(local=False, replicas=3)}
+    found = refusals(kubernetes, edited)
+    assert set(found) == {"to-local", "from-local"} and all("local cannot change" in text for text in found.values())
 
 
 def test_external_etcd_endpoints_may_change_only_if_one_is_kept(kubernetes: ControlPlane) -> None:

@@ -83,7 +83,7 @@ def test_defaults_are_complete_and_valid() -> None:
             jsonschema.validate(node["default"], node)
             for name, child in node.get("properties", {}).items():
                 assert ("default" in child) == (name in node["default"]), f"{path}.{name}"
-    assert spec["properties"]["storage"]["properties"]["pools"]["default"] == [{"name": "default", "replicas": 3}]
+    assert spec["properties"]["storage"]["properties"]["pools"]["default"] == [{"name": "default", "local": False}]
     assert [path for path, node in walk(schema()["properties"]["status"], "status") if "default" in node] == ["status"]
 
 
