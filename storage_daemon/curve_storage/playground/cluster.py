@@ -68,6 +68,7 @@ class PlaygroundOptions:
     """Options for `Playground.up`. None keeps the playground's current setting, or uses the default for a new one.
 
     Attributes:
+        local_pools: A new playground gets one more chunkserver for each of these names, such as "local@playground".
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
             The commands set it to save space. Tests and benchmarks do not, so that they run as production does.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
@@ -84,6 +85,7 @@ class PlaygroundOptions:
     """
 
     chunkservers: int | None = None
+    local_pools: tuple[str, ...] = ()
     pool_size: int | None = None
     log_size: int = state.LOG_SIZE
     sparse: bool = False
@@ -259,6 +261,7 @@ class Playground:
             known = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
+                local_pools=options.local_pools,
                 pool_size=size,
                 log_size=options.log_size,
                 sparse=options.sparse,
@@ -326,7 +329,7 @@ class Playground:
 
         Sparse pools may be larger than the free space, as long as the logs fit and one pool fits on the file system.
         """
-        local_count = sum(1 for n in range(1, wanted.chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
+        local_count = sum(1 for n in range(1, wanted.all_chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
         max_bytes = local_count * (wanted.pool_size + wanted.log_size) + GiB // 2
         total, _, free = shutil.disk_usage(self.directory)
         if wanted.sparse and wanted.pool_size <= total:
@@ -377,7 +380,7 @@ class Playground:
         await self._wait_until("the MDS to elect a leader", layout, deadline, ready)
 
     async def _wait_for_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
-        count = layout.state.chunkservers
+        count = layout.state.all_chunkservers
 
         async def registered() -> str | None:
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
@@ -386,12 +389,15 @@ class Playground:
 
         await self._wait_until("the chunkservers to register", layout, deadline, registered)
         pools = await client.topology.ListPools(mds_pb2.Empty(), timeout=5.0)
-        if any(pool.name == DEFAULT_POOL and pool.copysets_healthy for pool in pools.pools):
+        replicas = {DEFAULT_POOL: min(3, layout.state.chunkservers)} | dict.fromkeys(layout.state.local_pools, 1)
+        missing = sorted(replicas.keys() - {pool.name for pool in pools.pools if pool.copysets_healthy})
+        if not missing:
             return
 
         async def created() -> str | None:
-            request = mds_pb2.CreatePoolRequest(name=DEFAULT_POOL, replicas=min(3, count), zones=min(3, count))
-            await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
+            for name in missing:
+                request = mds_pb2.CreatePoolRequest(name=name, replicas=replicas[name])
+                await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 
         await self._wait_until("the pool to be created", layout, deadline, created)

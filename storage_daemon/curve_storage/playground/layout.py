@@ -16,6 +16,7 @@ import yaml
 from curve_storage.config import TlsFiles
 from curve_storage.errors import NotFound, ResourceExhausted
 from curve_storage.playground.state import PlaygroundState
+from curve_storage.pool_names import split_pool_name
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
 
@@ -66,7 +67,7 @@ def find_etcd() -> str:
 def process_names(state: PlaygroundState) -> list[str]:
     """Return the names of the playground's processes in startup order."""
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
-    found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
+    found += [f"chunkserver{n}" for n in range(1, state.all_chunkservers + 1)]
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
     if state.metaservers:
         found.append("fs-worker")
@@ -81,7 +82,7 @@ def needed_ports(state: PlaygroundState) -> list[str]:
     found = ["etcd.client", "etcd.peer"]
     for n in range(1, MDS_COUNT + 1):
         found += [f"mds{n}.grpc", f"mds{n}.http"]
-    for n in range(1, state.chunkservers + 1):
+    for n in range(1, state.all_chunkservers + 1):
         found += [f"chunkserver{n}.data", f"chunkserver{n}.http"]
     for n in range(1, state.metaservers + 1):
         found += [f"metaserver{n}.data", f"metaserver{n}.http"]
@@ -175,7 +176,7 @@ class PlaygroundLayout:
 
     def describe(self) -> str:
         """Return a list of the playground's daemons for the user."""
-        parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
+        parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.all_chunkservers} chunkservers"]
         if self.state.metaservers:
             parts.append(f"{self.state.metaservers} metaservers, maintenance worker")
         if self.state.snapshotclone:
@@ -215,7 +216,7 @@ class PlaygroundLayout:
             Keyring.generate().save(self.keyring)
         for n in range(1, MDS_COUNT + 1):
             self._yaml(f"config/mds{n}.yaml", self._mds(n))
-        for n in range(1, self.state.chunkservers + 1):
+        for n in range(1, self.state.all_chunkservers + 1):
             self.chunkserver_data(n).mkdir(exist_ok=True)
             self._yaml(f"config/chunkserver{n}.yaml", self._chunkserver(n))
         for n in range(1, self.state.metaservers + 1):
@@ -282,7 +283,12 @@ class PlaygroundLayout:
         files = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
         if self.state.sparse:
             files["sparse"] = True
-        return {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "chunk_files": files}
+        config = {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "chunk_files": files}
+        if n > self.state.chunkservers:
+            pool = self.state.local_pools[n - self.state.chunkservers - 1]
+            node = split_pool_name(pool)[1]
+            config |= {"pool": pool, "server": node, "zone": node}
+        return config
 
     def _metaserver(self, n: int) -> dict[str, Any]:
         return self._with_replicas(f"metaserver{n}", n, self.directory / f"metaserver{n}")

@@ -57,6 +57,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     pool_size: int = 0
     log_size: int = LOG_SIZE
     volumehost: bool = True
+    local_pools: tuple[str, ...] = ()
     metaservers: int = 0
     snapshotclone: bool = False
     backup_store: str = ""
@@ -68,6 +69,11 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     file_cache: dict[str, bool | float | str] = {}
     fs_worker: dict[str, int | float | str] = {}
     tls: dict[str, str] = {}
+
+    @property
+    def all_chunkservers(self) -> int:
+        """The number of chunkservers, including those of local pools."""
+        return self.chunkservers + len(self.local_pools)
 
     def place(self, name: str) -> Place:
         return self.places.get(name, _DEFAULT_PLACE)

@@ -1556,6 +1556,61 @@ class DeletePoolRequest(_message.Message):
 Global___DeletePoolRequest: _TypeAlias = DeletePoolRequest  # noqa: Y015
 
 @_typing.final
+class AbandonPoolRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    POOL_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    dry_run: _builtins.bool
+    """Only check that the pool can be abandoned, and list what would be lost."""
+    pool_id: _builtins.int
+    """From a dry run. If set, a retry cannot affect a later pool of the same name."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        pool_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "name", b"name", "pool_id", b"pool_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbandonPoolRequest: _TypeAlias = AbandonPoolRequest  # noqa: Y015
+
+@_typing.final
+class AbandonPoolReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_ID_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    pool_id: _builtins.int
+    snapshots: _builtins.int
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]:
+        """Including those in the trash."""
+
+    def __init__(
+        self,
+        *,
+        pool_id: _builtins.int = ...,
+        volumes: _abc.Iterable[Global___Volume] | None = ...,
+        snapshots: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool_id", b"pool_id", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbandonPoolReply: _TypeAlias = AbandonPoolReply  # noqa: Y015
+
+@_typing.final
 class CreatePoolRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1568,7 +1623,7 @@ class CreatePoolRequest(_message.Message):
     name: _builtins.str
     """The pool consists of the daemons that have registered with this name."""
     replicas: _builtins.int
-    """0 means 3."""
+    """0 means 3, or 1 for a local pool."""
     copysets: _builtins.int
     """If 0, it follows the number of chunkservers as they are added."""
     scatter_width: _builtins.int
@@ -2594,7 +2649,7 @@ class Reason(_message.Message):
     chunkserver_id: _builtins.int
     """Set if the reason is about one chunkserver or metaserver."""
     pool_id: _builtins.int
-    """Set if the reason is about the space of one pool."""
+    """Set if the reason is about one pool, or about a chunkserver of a local pool."""
     @_builtins.property
     def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Set if the reason affects only these volumes."""

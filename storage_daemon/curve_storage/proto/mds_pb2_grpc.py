@@ -852,6 +852,11 @@ class TopologyStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                 _registered_method=True)
+        self.AbandonPool = channel.unary_unary(
+                '/curve.mds.v1.Topology/AbandonPool',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
+                _registered_method=True)
         self.ListPools = channel.unary_unary(
                 '/curve.mds.v1.Topology/ListPools',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
@@ -906,6 +911,13 @@ class TopologyServicer:
 
     def DeletePool(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AbandonPool(self, request, context):
+        """Deletes a local pool that has lost a disk, with all its volumes and snapshots.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -969,6 +981,11 @@ def add_TopologyServicer_to_server(servicer, server):
                     servicer.DeletePool,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            ),
+            'AbandonPool': grpc.unary_unary_rpc_method_handler(
+                    servicer.AbandonPool,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.SerializeToString,
             ),
             'ListPools': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPools,
@@ -1087,6 +1104,33 @@ class Topology:
             '/curve.mds.v1.Topology/DeletePool',
             curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AbandonPool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/AbandonPool',
+            curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -212,6 +212,8 @@ class TopologyStub:
     RegisterChunkServer: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]
     CreatePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]
     DeletePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]
+    AbandonPool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]
+    """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
     ListPools: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]
     ListServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]
     ListChunkServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]
@@ -226,6 +228,8 @@ class TopologyAsyncStub(TopologyStub):
     RegisterChunkServer: _aio.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]  # type: ignore[assignment]
     CreatePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]  # type: ignore[assignment]
     DeletePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]  # type: ignore[assignment]
+    AbandonPool: _aio.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]  # type: ignore[assignment]
+    """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
     ListPools: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]  # type: ignore[assignment]
     ListServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]  # type: ignore[assignment]
     ListChunkServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]  # type: ignore[assignment]
@@ -255,6 +259,14 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.DeletePoolRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def AbandonPool(
+        self,
+        request: _mds_pb2.AbandonPoolRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.AbandonPoolReply, _abc.Awaitable[_mds_pb2.AbandonPoolReply]]:
+        """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
 
     @_abc_1.abstractmethod
     def ListPools(

@@ -21,6 +21,7 @@ import msgspec
 from curve_storage.encryption import WrappedKey
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.feature_level import OLDEST
+from curve_storage.pool_names import is_local_pool
 
 ROOT_ID = 1
 TRASH_ID = 2
@@ -371,6 +372,10 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         return self.kind, self.pool
 
     @property
+    def is_local(self) -> bool:
+        return is_local_pool(self.pool)
+
+    @property
     def machine(self) -> str:
         """The name of the physical machine.
 
@@ -412,6 +417,10 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def place(self) -> Place:
         return self.kind, self.name
+
+    @property
+    def is_local(self) -> bool:
+        return is_local_pool(self.name)
 
     @property
     def key(self) -> str:

@@ -18,16 +18,19 @@ from msgspec.structs import replace
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance
-from curve_storage.mds.state.records import BLOCK, CopysetRecord, PoolRecord
+from curve_storage.mds.state.records import BLOCK, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import placement
 from curve_storage.mds.view.builder import READWRITE, build_chunkserver_view
 from curve_storage.mds.view.model import ChunkServerView, shares_of
+from curve_storage.pool_names import is_local_pool
 
 MAX_COPYSETS = 100_000
 """The maximum number of copysets in a pool."""
 COPYSETS_PER_METASERVER = 6
 """The default number of copysets per metaserver. It is low because each one is a database with its own buffers."""
+COPYSETS_PER_LOCAL_DISK = 4
+"""The default number of copysets per disk of a local pool. It is low because there is no rebuild to spread."""
 _MAX_LOAD_FACTOR = 8
 """A pool stops growing when its largest share has this many times the average number of copysets that is configured."""
 _MAX_ADDED = 1024
@@ -35,8 +38,11 @@ _MAX_ADDED = 1024
 _RANDOM_IDS = (1 << 20, 1 << 31)
 
 
-def copysets_per_server(config: MdsConfig, kind: int) -> int:
-    """Return the average number of copysets that a pool of this kind should have on each of its servers."""
+def copysets_per_server(config: MdsConfig, place: Place) -> int:
+    """Return the average number of copysets that a pool should have on each of its servers."""
+    kind, name = place
+    if is_local_pool(name):
+        return COPYSETS_PER_LOCAL_DISK
     return config.copysets_per_chunkserver if kind == BLOCK else COPYSETS_PER_METASERVER
 
 
@@ -57,7 +63,7 @@ async def grow_pools(context: MdsContext) -> int:
 
 async def _grow(context: MdsContext, pool: PoolRecord) -> int:
     tables, now = context.tables, context.clock.monotonic()
-    per_server = copysets_per_server(context.config, pool.kind)
+    per_server = copysets_per_server(context.config, pool.place)
 
     def missing(servers: int) -> int:
         wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)

@@ -34,7 +34,7 @@ from curve_storage.mds.topology.pool_growth import MAX_COPYSETS, as_candidates, 
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_chunkserver_view, build_view
 from curve_storage.mds.view.reports import ServerReport
-from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
+from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL, is_local_pool, split_pool_name
 
 DEFAULT_REPLICAS = 3
 _SKIPPED_IDS = 1000
@@ -249,11 +249,24 @@ class TopologyRegistry:
         return changed
 
     def _check_place(self, record: ChunkServerRecord) -> None:
-        """Raise FailedPrecondition if the record puts a server in two zones or both kinds of daemon in one pool."""
+        """Raise FailedPrecondition if the daemon's zone, kind or machine conflicts with its pool."""
+        if record.is_local and record.kind != BLOCK:
+            raise FailedPrecondition(
+                f"a metaserver cannot be in the local pool {record.pool}",
+                where=record.address,
+                todo="Correct `pool` in the daemon's configuration",
+            )
         for other in self._context.tables.chunkservers.values():
             if other.id == record.id or other.admin == RETIRED or other.pool != record.pool:
                 continue
-            if other.server == record.server and other.zone != record.zone:
+            if record.is_local and other.machine != record.machine:
+                raise FailedPrecondition(
+                    f"the local pool {record.pool} is on server {other.machine} (chunkserver {other.id}), and cannot "
+                    f"have a disk on {record.machine}",
+                    where=record.address,
+                    todo="Correct `pool` in the daemon's configuration",
+                )
+            if not record.is_local and other.server == record.server and other.zone != record.zone:
                 raise FailedPrecondition(
                     f"server {record.server} is in zone {other.zone} (chunkserver {other.id}), not in {record.zone}",
                     where=record.address,
@@ -447,7 +460,13 @@ class TopologyRegistry:
         """
         if not name:
             raise InvalidArgument("a pool needs a name", todo="Specify a name")
-        replicas = replicas or DEFAULT_REPLICAS
+        if is_local_pool(name) and (replicas > 1 or kind != BLOCK):
+            raise InvalidArgument(
+                "cannot create the pool: a name with @ is that of a local pool, which holds volumes with one replica",
+                where=name,
+                todo="Use one replica on chunkservers, or a name without @",
+            )
+        replicas = replicas or (1 if is_local_pool(name) else DEFAULT_REPLICAS)
         zones = zones or replicas
         if not 1 <= zones <= replicas <= 7:
             raise InvalidArgument(
@@ -469,6 +488,7 @@ class TopologyRegistry:
                 self._check_same(pool, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:
                     return pool
+            self._check_name_unambiguous(name)
             candidates = self._candidates((kind, name), replicas, zones)
             # Planning takes seconds for thousands of chunkservers. Run it in a thread, so that the etcd lease can still
             # be renewed.
@@ -479,7 +499,7 @@ class TopologyRegistry:
                 zones=zones,
                 count=copysets,
                 scatter_width=scatter_width,
-                per_chunkserver=copysets_per_server(self._context.config, kind),
+                per_chunkserver=copysets_per_server(self._context.config, (kind, name)),
                 where=f"pool {name}",
                 rng=self._context.rng,
             )
@@ -497,6 +517,17 @@ class TopologyRegistry:
                 )
                 await self._context.state.commit(pool)
             return await self._store_copysets(pool, plan)
+
+    def _check_name_unambiguous(self, name: str) -> None:
+        """Raise FailedPrecondition if the name in a StorageClass would stand for both replicated and local pools."""
+        short, local = split_pool_name(name)[0], is_local_pool(name)
+        for other in self._context.tables.pools.values():
+            if other.is_local != local and split_pool_name(other.name)[0] == short:
+                raise FailedPrecondition(
+                    f"cannot create the pool: pool {other.name} exists, and {short} cannot be both local and not local",
+                    where=f"pool {name}",
+                    todo="Choose another name",
+                )
 
     async def _store_copysets(self, pool: PoolRecord, plan: placement.Placement) -> PoolRecord:
         """Store the planned copysets that do not exist yet, and mark the pool as complete."""
