@@ -197,6 +197,9 @@ csi:
   # /var/lib/curve-<driverName> if driverName is not the default. It cannot change after the installation.
   dataDir: ""
   logLevel: info
+  # Serve local volumes, which also turns on csiDriver.storageCapacity. A local pool in cluster.spec implies this, so set
+  # it only if you create the CurveCluster yourself.
+  localVolumes: false
 
   # Settings of the block driver's CSIDriver object.
   csiDriver:

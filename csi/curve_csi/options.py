@@ -26,6 +26,7 @@ class Options:
     mounts: Path = Path("/var/lib/curve/filesystems")
     node: str = ""
     max_volumes: int = 0
+    local_volumes: bool = False
     trim_interval: float = 0.0
     trim_state: Path = Path("/var/lib/curve/trim.json")
     registration: tuple[Path, ...] = ()
@@ -77,6 +78,11 @@ def parse(arguments: list[str]) -> Options:
         "--registration-dir", type=Path, action="append", default=[],
         help="the kubelet's plugins_registry directory; repeat the option if it differs between nodes (node)",
     )  # fmt: skip
+    parser.add_argument(
+        "--local-volumes",
+        action="store_true",
+        help="report the node's name as a topology segment, which local volumes need (block node)",
+    )
     parser.add_argument(
         "--trim-interval",
         type=float,
@@ -143,6 +149,7 @@ def parse(arguments: list[str]) -> Options:
         mounts=found.mounts_dir,
         node=found.node_id,
         max_volumes=found.max_volumes,
+        local_volumes=found.local_volumes,
         trim_interval=found.trim_interval,
         trim_state=found.trim_state,
         registration=tuple(found.registration_dir),

@@ -10,6 +10,7 @@ from e2e.smoke.install import REQUIRED_DISK_SPACE, Installation
 from e2e.smoke.workload import Workload
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
+from e2e.tests.local_pool import LocalPool
 
 
 @pytest.fixture(scope="session")
@@ -40,3 +41,16 @@ def installation(box: KubeCluster) -> Iterator[Installation]:
     Workload(box).remove_all()
     if not was_there:
         made.uninstall(wipe=True)
+
+
+@pytest.fixture(scope="module")
+def local_pool(box: KubeCluster, installation: Installation) -> Iterator[LocalPool]:
+    """Provide the class `curve-local`. Afterwards, delete the default namespace's workloads and the pool."""
+    pool = LocalPool(box, installation)
+    try:
+        pool.add()
+        yield pool
+    finally:
+        Workload(box).delete("volumesnapshots", "--all", "--wait=false")
+        Workload(box).remove_all()
+        pool.remove()

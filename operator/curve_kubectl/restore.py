@@ -54,7 +54,7 @@ class Restore:
     """The restore of one PVC into `namespace`.
 
     `result` is "planned" before the PVC is created, "pending" until it is bound, and then "restored". It is "exists"
-    if another PVC has the name, "needs a pod" if only a pod can choose its zone, and otherwise "failed".
+    if another PVC has the name, "needs a pod" if only a pod can choose its place, and otherwise "failed".
     `history` has all backups of the PVC that match the request.
     """
 
@@ -64,6 +64,7 @@ class Restore:
     storage_class: Mapping[str, Any] = field(default_factory=dict)
     result: str = "planned"
     last_event: str = ""
+    local: bool = False
 
     def report(self, text: object) -> None:
         print(f"{self.namespace}/{self.backup.name}: {printable(text)}", file=sys.stderr)
@@ -178,6 +179,15 @@ def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request
             each.fail(f"{problem}. Choose another with --class {name}=NAME, or accept this with --class {name}={name}")
 
 
+def mark_local(curve: Curve, restores: Sequence[Restore]) -> None:
+    """Mark the restores whose pool is local, or does not exist yet and may be. Only a pod can choose their node."""
+    named = [each for each in restores if each.storage_class.get("parameters", {}).get("pool")]
+    # A local pool is listed only with its node.
+    listed = {each["name"] for each in curve("pool", "list")} if named else set()
+    for each in named:
+        each.local = each.storage_class["parameters"]["pool"] not in listed
+
+
 def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:
     return {each.namespace: Kubectl(kubectl.options, each.namespace) for each in restores}
 
@@ -241,7 +251,7 @@ def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, me
         restore.report(message)
     binds_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
     if binds_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
-        if node := _choose_node(user, restore.storage_class):
+        if not restore.local and (node := _choose_node(user, restore.storage_class)):
             user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
         else:
             restore.result = "needs a pod"
@@ -272,6 +282,7 @@ def run(
     restores = select(curve, request)
     check(kubectl, restores, drivers, request)
     check_encryption(curve, restores, request)
+    mark_local(curve, restores)
     if not dry_run:
         create(kubectl, restores)
         wait(kubectl, restores, seconds)

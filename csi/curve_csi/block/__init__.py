@@ -7,6 +7,8 @@ then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`).
 block volume may be shared between nodes, and its pods ask for write ownership through `ownership_api`.
 `device_holder` keeps a raw device open while a pod has it. `trash` records what is needed to restore a deleted PVC.
 `trim` discards the free space of staged file systems at the times that `trim_schedule` chooses.
+`placement` has the rules of local volumes.
 
-`volume_id`, `parameters`, `io_limits`, `capabilities` and `limits` perform no I/O. `driver` assembles the services.
+`volume_id`, `parameters`, `placement`, `io_limits`, `capabilities` and `limits` perform no I/O.
+`driver` assembles the services.
 """

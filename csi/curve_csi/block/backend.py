@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
 
 from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
@@ -22,14 +22,6 @@ MDS_TIMEOUT = 25.0
 """Timeout in seconds for each MDS call."""
 NAME_LABEL = "csi.name"
 FILESYSTEM_LABEL = "csi.fstype"
-
-
-@dataclass(frozen=True)
-class Capacity:
-    """The bytes available for new volumes, and the maximum size of a single volume."""
-
-    available: int
-    maximum: int
 
 
 def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
@@ -56,10 +48,13 @@ class BlockBackend:
 
     def __init__(self, client: MdsClient, driver: str, tls: TlsFiles | None = None) -> None:
         self.backups = BackupClient(client, tls, deadline=MDS_TIMEOUT)
-        self.barrier = Barrier(SystemClock())
+        self._clock = SystemClock()
+        self.barrier = Barrier(self._clock)
         self.client = client
         self.driver = driver
         self._cluster_id = ""
+        self._pools: dict[str, mds.Pool] = {}
+        self._pools_listed = -math.inf
 
     async def cluster_id(self) -> str:
         """Return the cluster's ID, which is fetched once and then cached."""
@@ -187,18 +182,13 @@ class BlockBackend:
         volumes = [entry for entry in reply.entries if not entry.directory]
         return volumes, reply.entries[-1].path if reply.more else ""
 
-    async def capacity(self, pool: str) -> Capacity:
-        """Return the capacity of a pool ('' for the default), as the MDS calculates it when creating volumes."""
-        reply = await self.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
-        pool = pool or DEFAULT_POOL
-        for found in reply.pools:
-            if found.name == pool and found.kind == mds.POOL_KIND_BLOCK:
-                return Capacity(found.left, found.largest_volume)
-        raise InvalidArgument(
-            f"there is no pool {pool!r} for volumes",
-            where="parameters.pool",
-            todo="List the existing pools with `curve pool list`",
-        )
+    async def pools(self, max_age: float = 0.0) -> dict[str, mds.Pool]:
+        """Return the block pools by name, as the MDS has listed them at most `max_age` seconds ago."""
+        if self._clock.monotonic() - self._pools_listed >= max_age:
+            reply = await self.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
+            self._pools = {each.name: each for each in reply.pools if each.kind == mds.POOL_KIND_BLOCK}
+            self._pools_listed = self._clock.monotonic()
+        return self._pools
 
     async def health(self) -> mds.StatusReply:
         return await self.client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi.block import capabilities, io_limits, parameters, trash, volume_id
+from curve_csi.block import capabilities, io_limits, parameters, placement, trash, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
 from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
@@ -19,11 +20,20 @@ from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity as sizes
 from curve_csi.spec import topology, validation
-from curve_csi.spec.health import Condition, volume_condition, volume_health
+from curve_csi.spec.health import ClusterHealth, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
 from curve_storage import sector_size
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    PoolFull,
+    ResourceExhausted,
+)
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"
@@ -33,6 +43,8 @@ PATH = "path"
 WRITTEN = "written"
 SHARED = "shared"
 """The key of the publish context that holds the kind of write ownership. It is missing unless the volume is shared."""
+_CAPACITY_MAX_AGE_SECONDS = 2.0
+"""The provisioner asks for the capacity of every node and class in turn. Those calls share one list of the pools."""
 _SHARING = {
     "": mds.SHARING_NONE,
     parameters.AUTOMATIC: mds.SHARING_AUTOMATIC,
@@ -95,20 +107,49 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             encrypted=class_parameters.encrypted,
         )
         with self._locks.hold(f"name {request.name}", "CreateVolume"):
-            if request.HasField("volume_content_source"):
-                volume = await self._sources.create(request.volume_content_source, wanted, request.capacity_range)
+            if wanted.pool and placement.is_local(pools := await self._backend.pools(), wanted.pool):
+                volume = await self._create_local(request, wanted, pools)
             else:
-                volume = await self._backend.create(wanted, request.capacity_range.limit_bytes)
+                volume = await self._create(request, wanted)
         csi_volume = await self._to_csi(volume)
         if request.HasField("volume_content_source"):
             csi_volume.content_source.CopyFrom(request.volume_content_source)
             csi_volume.volume_context[parameters.COPIED] = "true"
         csi_volume.volume_context.update(class_parameters.context())
-        if class_parameters.accessibility == "zone":
+        if class_parameters.accessibility == "zone" and not is_local_pool(volume.pool):
             requirements = request.accessibility_requirements
             named = [each.segments for each in (*requirements.requisite, *requirements.preferred)]
             csi_volume.accessible_topology.extend(csi.Topology(segments=zone) for zone in topology.zones(named))
         return csi.CreateVolumeResponse(volume=csi_volume)
+
+    async def _create(self, request: csi.CreateVolumeRequest, wanted: mds.CreateVolumeRequest) -> mds.Volume:
+        if request.HasField("volume_content_source"):
+            return await self._sources.create(request.volume_content_source, wanted, request.capacity_range)
+        return await self._backend.create(wanted, request.capacity_range.limit_bytes)
+
+    async def _create_local(
+        self, request: csi.CreateVolumeRequest, wanted: mds.CreateVolumeRequest, pools: placement.Pools
+    ) -> mds.Volume:
+        """Create a volume on the selected node, or raise PoolFull so that the scheduler selects another.
+
+        If an earlier call has created the volume on another node, it is returned, and the pod follows it there.
+        """
+        placement.refuse_sharing(request.volume_capabilities)
+        name, node = wanted.pool, placement.selected_node(request.accessibility_requirements, self._backend.driver)
+        has_begun = self._sources.is_copying(wanted.path)
+        with suppress(NotFound):
+            existing = await self._backend.get_by_path(wanted.path)
+            has_begun, node = True, split_pool_name(existing.pool)[1] or node
+        if not has_begun:
+            placement.require_usable(pools, name, node)
+        wanted.pool = local_pool_name(name, node)
+        try:
+            return await self._create(request, wanted)
+        # The snapshotclone service reports a full pool in the same way as an overload, which is retried on this node.
+        except ResourceExhausted as error:
+            if not has_begun and pools[wanted.pool].left < wanted.size:
+                raise PoolFull(error.what, where=error.where, todo=error.todo) from error
+            raise
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
         require(request.volume_id, "volume_id")
@@ -145,6 +186,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             _check_sector_size(volume, request.volume_context)
             if not await self._nodes.exists(request.node_id):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
+            placement.check_attachment(volume, request.node_id, capability)
             if volume.attached_node == request.node_id and volume.read_only_attach != read_only:
                 raise AlreadyExists(
                     f"the volume is already attached to node {request.node_id} "
@@ -187,7 +229,11 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             raise InvalidArgument(
                 "no volume capability given", where="volume_capabilities", todo="Specify the capabilities to validate"
             )
-        await self._backend.get(request.volume_id)
+        if is_local_pool((await self._backend.get(request.volume_id)).pool):
+            try:
+                placement.refuse_sharing(request.volume_capabilities)
+            except InvalidArgument as refusal:
+                return csi.ValidateVolumeCapabilitiesResponse(message=refusal.what)
         for capability in request.volume_capabilities:
             reason = capabilities.unsupported_reason(capability)
             if reason is not None:
@@ -203,12 +249,12 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
 
     async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
         volumes, token = await self._page(request.max_entries, request.starting_token)
-        condition = await self._condition_of_cluster() if volumes else Condition(False, "")
+        health = ClusterHealth(await self._backend.health() if volumes else mds.StatusReply())
         reply = csi.ListVolumesResponse(next_token=token)
         for volume in volumes:
             status = csi.ListVolumesResponse.VolumeStatus(
                 published_node_ids=_published_nodes(volume),
-                volume_condition=condition.to_csi(),
+                volume_condition=health.condition_of(volume).to_csi(),
             )
             reply.entries.append(csi.ListVolumesResponse.Entry(volume=await self._to_csi(volume), status=status))
         return reply
@@ -219,14 +265,11 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         )
         return volumes, validation.page_token(last)
 
-    async def _condition_of_cluster(self) -> Condition:
-        return volume_condition(await self._backend.health())
-
     async def ControllerGetVolume(
         self, request: csi.ControllerGetVolumeRequest, context: Any
     ) -> csi.ControllerGetVolumeResponse:
         volume = await self._backend.get(request.volume_id)
-        condition = await self._condition_of_cluster()
+        condition = ClusterHealth(await self._backend.health()).condition_of(volume)
         return csi.ControllerGetVolumeResponse(
             volume=await self._to_csi(volume),
             status=csi.ControllerGetVolumeResponse.VolumeStatus(
@@ -238,8 +281,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerGetVolumeHealth(
         self, request: csi.ControllerGetVolumeHealthRequest, context: Any
     ) -> csi.ControllerGetVolumeHealthResponse:
-        await self._backend.get(request.volume_id)
-        condition = await self._condition_of_cluster()
+        volume = await self._backend.get(request.volume_id)
+        condition = ClusterHealth(await self._backend.health()).condition_of(volume)
         return csi.ControllerGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
 
     async def ControllerListVolumeHealth(
@@ -247,19 +290,21 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     ) -> csi.ControllerListVolumeHealthResponse:
         volumes, token = await self._page(request.max_entries, request.starting_token)
         reply = csi.ControllerListVolumeHealthResponse(next_token=token)
-        condition = await self._condition_of_cluster() if volumes else Condition(False, "")
+        health = ClusterHealth(await self._backend.health() if volumes else mds.StatusReply())
         for volume in volumes:
-            reply.entries.append(volume_health(str(await self._backend.id_of(volume)), condition))
+            reply.entries.append(volume_health(str(await self._backend.id_of(volume)), health.condition_of(volume)))
         return reply
 
     async def GetCapacity(self, request: csi.GetCapacityRequest, context: Any) -> csi.GetCapacityResponse:
-        pool = parameters.parse(request.parameters).pool
-        capacity = await self._backend.capacity(pool)
+        pool = parameters.parse(request.parameters).pool or DEFAULT_POOL
+        node = request.accessible_topology.segments.get(topology.node_key(self._backend.driver), "")
+        pools = await self._backend.pools(_CAPACITY_MAX_AGE_SECONDS if node else 0.0)
+        usable = placement.usable_pools(pools, pool, node)
         if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
         return csi.GetCapacityResponse(
-            available_capacity=capacity.available,
-            maximum_volume_size=Int64Value(value=capacity.maximum),
+            available_capacity=sum(each.left for each in usable),
+            maximum_volume_size=Int64Value(value=max((each.largest_volume for each in usable), default=0)),
             minimum_volume_size=Int64Value(value=sizes.MINIMUM),
         )
 
@@ -308,8 +353,11 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return await self._snapshots.list_page(request)
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
+        node = split_pool_name(volume.pool)[1]
+        pinned = [csi.Topology(segments={topology.node_key(self._backend.driver): node})] if node else []
         return csi.Volume(
             capacity_bytes=volume.size,
             volume_id=str(await self._backend.id_of(volume)),
             volume_context=sector_size.inherit({PATH: volume.path}, volume.labels),
+            accessible_topology=pinned,
         )

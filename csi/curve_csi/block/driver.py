@@ -42,7 +42,9 @@ def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluste
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
     max_volumes = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    service = NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes)
+    service = NodeService(
+        host, nodes, options.node, options.driver, max_volumes=max_volumes, local_volumes=options.local_volumes
+    )
     tasks: list[BackgroundTask] = [partial(service.devices.resume, host)]
     if options.trim_interval:
         tasks.append(Trimmer(host, service.trim_gate, options.trim_interval, options.trim_state, SystemClock()).run)

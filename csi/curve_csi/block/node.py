@@ -66,13 +66,21 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     """Implements the CSI node service for block volumes. `max_volumes` is the scheduler's limit, or 0 for none."""
 
     def __init__(
-        self, volumes: VolumeHostClient, nodes: NodeDirectory, node: str, driver: str, *, max_volumes: int = 0
+        self,
+        volumes: VolumeHostClient,
+        nodes: NodeDirectory,
+        node: str,
+        driver: str,
+        *,
+        max_volumes: int = 0,
+        local_volumes: bool = False,
     ) -> None:
         self._host = volumes
         self._nodes = nodes
         self._node = node
         self._driver = driver
         self._max_volumes = max_volumes
+        self._local_volumes = local_volumes
         self._locks = OperationLocks()
         self.devices = DeviceHolder()
         self.trim_gate = TrimGate()
@@ -452,7 +460,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         )
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: Any) -> csi.NodeGetInfoResponse:
-        named = topology.segments(await self._nodes.labels(self._node), self._driver)
+        labels = await self._nodes.labels(self._node)
+        named = topology.segments(labels, self._driver, self._node if self._local_volumes else "")
         return csi.NodeGetInfoResponse(
             node_id=self._node,
             max_volumes_per_node=self._max_volumes,

@@ -12,6 +12,7 @@ from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage import sector_size, snapshot_space
 from curve_storage.errors import InvalidArgument
+from curve_storage.pool_names import is_local_pool, split_pool_name
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
@@ -119,6 +120,12 @@ def parse(raw: Mapping[str, str]) -> Parameters:
                 where="StorageClass parameters",
                 todo=f"Supported parameters: {', '.join(KNOWN)}",
             )
+    if is_local_pool(pool := own.get("pool", "")):
+        raise InvalidArgument(
+            f"the parameter pool names a node: {pool!r}",
+            where="StorageClass parameters",
+            todo=f"Use `pool: {split_pool_name(pool)[0]}`. Each volume is created on the node of its pod",
+        )
     filesystem = filesystem_of(raw)
     split_mkfs_options(own.get("mkfsOptions", ""))
     for key, value, allowed in (
@@ -134,7 +141,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
                 todo=f"Use one of: {', '.join(word for word in allowed if word)}",
             )
     return Parameters(
-        pool=own.get("pool", ""),
+        pool=pool,
         owner=own.get("owner", "csi"),
         filesystem=filesystem,
         mkfs_options=own.get("mkfsOptions", ""),

@@ -15,7 +15,7 @@ from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1"
 DIRECTORY = "/csi"
-_WORD = re.compile(r"^[A-Za-z0-9_-]{1,48}$")
+_WORD = re.compile(r"^[A-Za-z0-9_@-]{1,48}$")
 
 
 class VolumeId(NamedTuple):
@@ -35,7 +35,7 @@ def create(cluster: str, pool: str, number: int) -> VolumeId:
         if not _WORD.match(word):
             raise InvalidArgument(
                 f"{what} {word!r} cannot be part of a volume id",
-                todo="Use at most 48 letters, digits, - and _",
+                todo="Use at most 48 letters, digits, @, - and _",
             )
     result = VolumeId(cluster, pool, number)
     if len(str(result)) > MAX_ID_LENGTH:

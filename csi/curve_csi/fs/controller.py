@@ -17,7 +17,7 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity, validation
-from curve_csi.spec.health import Condition, volume_condition, volume_health
+from curve_csi.spec.health import ClusterHealth, Condition, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
 from curve_storage.errors import InvalidArgument, Unimplemented
@@ -101,7 +101,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return found, validation.page_token(last)
 
     async def _condition(self) -> Condition:
-        return volume_condition(await self._backend.health())
+        return ClusterHealth(await self._backend.health()).condition_of_filesystems()
 
     async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
         found, token = await self._page(request.max_entries, request.starting_token)

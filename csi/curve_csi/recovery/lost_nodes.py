@@ -19,6 +19,7 @@ from curve_csi.recovery.node_inventory import NodeInventory
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition
 from curve_storage.fs.admin.eviction import evict
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
@@ -153,7 +154,9 @@ class LostNodeRecovery:
         mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
         # Include volumes that a pod uses although their VolumeAttachment has been removed.
         used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in node_pods)}
-        plan = pod_policy.plan(node_pods, used | attachments.keys(), {each.filesystem for each in mounts})
+        # No other node can take over a local volume, and fencing it would wait for the lost node's own disk.
+        local = {volume.id for volume in held.volumes if is_local_pool(volume.pool)}
+        plan = pod_policy.plan(node_pods, (used | attachments.keys()) - local, {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)

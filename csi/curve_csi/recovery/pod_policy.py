@@ -10,6 +10,7 @@ from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
 from curve_kube.client import Manifest
 from curve_storage.errors import CurveError
+from curve_storage.pool_names import is_local_pool
 
 UNREACHABLE = "node.kubernetes.io/unreachable"
 _NODE_LOCAL_VOLUME_TYPES = frozenset(
@@ -97,7 +98,7 @@ def summarize_pod(
         cluster: The ID of the storage cluster.
     """
     metadata, status = pod["metadata"], pod.get("status", {})
-    numbers, names = set(), set()
+    numbers, names, pools = set(), set(), set()
     foreign = [
         each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _NODE_LOCAL_VOLUME_TYPES - _CLAIMS
     ]
@@ -107,6 +108,7 @@ def summarize_pod(
             if source["driver"] == drivers.get("block"):
                 if (block := block_id.parse(source["volumeHandle"])).cluster == cluster:
                     numbers.add(block.number)
+                    pools.add(block.pool)
                     continue
             elif source["driver"] == drivers.get("fs"):
                 names.add(fs_id.parse(source["volumeHandle"]).filesystem)
@@ -127,12 +129,19 @@ def summarize_pod(
         has_owner=bool(owner),
         mounted=sandbox == ["True"] if sandbox else status.get("phase") == "Running",
         terminating=terminating,
-        stay_reason=_find_stay_reason(pod, owner, terminating, foreign),
+        stay_reason=_find_stay_reason(pod, owner, terminating, foreign, pools),
         job=owner == "Job",
     )
 
 
-def _find_stay_reason(pod: Manifest, owner: str, terminating: bool, foreign: Sequence[str]) -> str:
+def _find_stay_reason(
+    pod: Manifest, owner: str, terminating: bool, foreign: Sequence[str], pools: Iterable[str]
+) -> str:
+    if local_pool := min(filter(is_local_pool, pools), default=""):
+        return (
+            "the only copy of its local volume is on that node, so the pod waits for it. If the node will not return, "
+            f"run `curve pool abandon {local_pool}`, and delete the Node and the pod's local PVCs"
+        )
     if foreign:
         return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"
     if owner in ("DaemonSet", "Node"):

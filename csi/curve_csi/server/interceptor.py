@@ -16,7 +16,15 @@ from curve_storage.telemetry import logs
 
 log = logs.get("curve_csi.call")
 HIDDEN = "secrets"
-QUIET = ("/Probe", "/NodeGetCapabilities", "/ControllerGetCapabilities", "/GetPluginCapabilities", "/GetPluginInfo")
+_MAX_TOPOLOGIES = 3
+QUIET = (
+    "/Probe",
+    "/NodeGetCapabilities",
+    "/ControllerGetCapabilities",
+    "/GetPluginCapabilities",
+    "/GetPluginInfo",
+    "/GetCapacity",
+)
 """Frequently polled methods, whose successful calls are logged only at debug level."""
 
 
@@ -25,6 +33,10 @@ def redact(request: Any) -> dict[str, Any]:
     shown: dict[str, Any] = MessageToDict(request, preserving_proto_field_name=True)
     if shown.get(HIDDEN):
         shown[HIDDEN] = f"({len(shown[HIDDEN])} hidden)"
+    # With local volumes, these lists have an entry for every node.
+    for topologies in shown.get("accessibility_requirements", {}).values():
+        if (omitted := len(topologies) - _MAX_TOPOLOGIES) > 0:
+            topologies[_MAX_TOPOLOGIES:] = [f"({omitted} more)"]
     return shown
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from curve_csi.proto import csi_pb2 as csi
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import volumehost_pb2 as host
 
@@ -21,19 +22,39 @@ class Condition(NamedTuple):
 
 
 HEALTHY = Condition(False, "The volume is healthy")
+_NOT_EVALUATED = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")
+"""The MDS gives one of these reasons instead of all others, so they concern local volumes too."""
 
 
-def volume_condition(status: mds.StatusReply) -> Condition:
-    """Return the condition that the cluster's health implies for all volumes.
+class ClusterHealth:
+    """Derives the conditions of volumes from the cluster's status.
 
-    A degraded cluster still serves I/O, but has lost redundancy.
+    The problems of a local pool concern only its own volumes, and those of replicated pools concern no local volume.
     """
-    reasons = "; ".join(reason.message for reason in status.reasons)
-    if status.health == "healthy":
+
+    def __init__(self, status: mds.StatusReply) -> None:
+        local_pools = {each.id: each.name for each in status.pools if is_local_pool(each.name)}
+        self._reasons = [(each, local_pools.get(each.pool_id, ""), set(each.volume_ids)) for each in status.reasons]
+
+    def condition_of(self, volume: mds.Volume) -> Condition:
+        own_pool = volume.pool if is_local_pool(volume.pool) else ""
+        return _summarize(
+            [
+                reason
+                for reason, local_pool, volumes in self._reasons
+                if (volume.id in volumes if volumes else local_pool == own_pool) or reason.code in _NOT_EVALUATED
+            ]
+        )
+
+    def condition_of_filesystems(self) -> Condition:
+        return _summarize([reason for reason, local_pool, _ in self._reasons if not local_pool])
+
+
+def _summarize(reasons: list[mds.Reason]) -> Condition:
+    if not reasons:
         return HEALTHY
-    if status.health == "unavailable":
-        return Condition(True, reasons or "Parts of the cluster cannot serve I/O", csi.INACCESSIBLE)
-    return Condition(True, reasons or "Some replicas are missing", csi.DEGRADED)
+    blocks_io = any(each.critical or each.code == "local_volumes_unavailable" for each in reasons)
+    return Condition(True, "; ".join(each.message for each in reasons), csi.INACCESSIBLE if blocks_io else csi.DEGRADED)
 
 
 def attachment_condition(attachment: host.Attachment | host.Mount) -> Condition:

@@ -10,7 +10,7 @@ import re
 from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import InvalidArgument, NotFound
 
-_BLOCK_ID = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+(\.[0-9a-f]+)?")
+_BLOCK_ID = re.compile(r"1\.[\w-]+\.[\w@-]+\.[0-9a-f]+(\.[0-9a-f]+)?")
 _SHARED_ID = re.compile(r"(1\.[\w-]+)?/[A-Za-z0-9].*")
 """The IDs of each driver's volumes and local snapshots."""
 

@@ -1,12 +1,15 @@
-"""The CSI topology segments that a node reports, and those that restrict a volume to zones.
+"""The CSI topology segments that a node reports, and those that restrict a volume to zones or to a node.
 
 The external-provisioner creates no volume for a node without a segment, so every node reports one that needs no label.
-A node with a zone label also reports its zone.
+A node with a zone label also reports its zone. It reports its name only if the cluster has local volumes, because the
+provisioner's requests and capacity objects then grow with the number of nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+
+from curve_storage.pool_names import short_node_name
 
 ZONE = "topology.kubernetes.io/zone"
 
@@ -16,7 +19,12 @@ def reachable_key(driver: str) -> str:
     return f"topology.{driver}/reachable"
 
 
-def segments(labels: Mapping[str, str], driver: str) -> dict[str, str]:
+def node_key(driver: str) -> str:
+    """Return the segment key whose value is the short name of a node."""
+    return f"topology.{driver}/node"
+
+
+def segments(labels: Mapping[str, str], driver: str, node: str = "") -> dict[str, str]:
     """Return the segments that NodeGetInfo reports for a node with these labels. The result is never empty.
 
     The kubelet turns segments into node labels, and refuses the driver if a label exists with another value.
@@ -24,6 +32,8 @@ def segments(labels: Mapping[str, str], driver: str) -> dict[str, str]:
     found = {reachable_key(driver): "true"}
     if zone := labels.get(ZONE):
         found[ZONE] = zone
+    if node:
+        found[node_key(driver)] = short_node_name(node)
     return found
 
 

@@ -163,6 +163,7 @@ def _csi() -> Schema:
         otherKubeletDirs={**_list(directory), "uniqueItems": True},
         dataDir=_matching("(/.*[^/])?"),
         logLevel=LOG_LEVEL,
+        localVolumes=BOOLEAN,
         csiDriver=_closed(fsGroupPolicy=_one_of("File", "None", "ReadWriteOnceWithFSType"), storageCapacity=BOOLEAN),
         nodeLoss=_switch(afterSeconds=_integer(30, 86400)),
         controller=_closed(

@@ -68,10 +68,13 @@ class BlockDriver:
             self._process.kill()
             self._process.wait()
 
+    def command(self, *arguments: str) -> list[str]:
+        """Return the command line that runs `curve` on the playground."""
+        playground = f"CURVE_PLAYGROUND={self.layout.directory}"
+        return ["env", playground, sys.executable, "-m", "curve_storage.cli.main", *arguments]
+
     def curve(self, *arguments: str) -> Any:
-        command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
-        environment = {**os.environ, "CURVE_PLAYGROUND": str(self.layout.directory)}
-        return json.loads(subprocess.check_output(command, env=environment, timeout=TIMEOUT))
+        return json.loads(subprocess.check_output(self.command(*arguments, "--output=json"), timeout=TIMEOUT))
 
     def create(self, name: str, source: dict[str, Any] | None = None, **parameters: str) -> csi.Volume:
         request = csi.CreateVolumeRequest(
@@ -107,13 +110,13 @@ class BlockDriver:
 
 
 @contextmanager
-def running(directory: Path) -> Iterator[BlockDriver]:
+def running(directory: Path, local_pools: tuple[str, ...] = ()) -> Iterator[BlockDriver]:
     """Provide the driver on a playground with one chunkserver, a keyring and a store for backups."""
     (keys := directory / "keys.json").write_text(keyring.with_new_key(None, os.urandom(32)).encode())
     (bucket := directory / "bucket").mkdir()
     options = PlaygroundOptions(
         chunkservers=1, pool_size=24 * GiB, sparse=True, backup_store=str(bucket), encryption_keys=keys,
-        tls=issue_certificate(directory),
+        tls=issue_certificate(directory), local_pools=local_pools,
     )  # fmt: skip
     playground = Playground(directory / "pg", print)
     with ExitStack() as stack:

@@ -49,21 +49,35 @@ class LocalInstallation:
     With `shared`, it also has the file system driver, and mounts the file system `shared`, which needs root.
     """
 
-    def __init__(self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool) -> None:
+    def __init__(
+        self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool, local_pools: tuple[str, ...]
+    ) -> None:
         self.directory, self.bucket, self._stack = directory, bucket, stack
         self.socket = directory / "csi.sock"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         playground = Playground(directory / "playground", print)
         stack.callback(lambda: asyncio.run(playground.down(delete=True)))
         options = PlaygroundOptions(
-            pool_size=20 * GiB, sparse=True, volumehost=shared, files=shared, backup_store=str(bucket)
+            pool_size=20 * GiB,
+            sparse=True,
+            volumehost=shared,
+            files=shared,
+            backup_store=str(bucket),
+            local_pools=local_pools,
         )
         self.layout = asyncio.run(playground.up(options, timeout=240))
         self.plane = stack.enter_context(ControlPlane(directory, controllers=CONTROLLERS))
         self.guides = Guides(program("kubectl"), self.plane.kubeconfig, directory)
         classes = f"--set-json=cluster.storageClasses={json.dumps([storage_class(STORAGE_CLASS, 'ext4')])}"
         registry = "--set=imageRegistry=registry.example.com"
-        assert self.helm("install", "curve", CHART, "--create-namespace", registry, classes) == ""
+        pools = [{"name": "default"}, {"name": "local", "local": True}]
+        local = [
+            f"--set-json=cluster.spec.storage.pools={json.dumps(pools)}",
+            # The provisioner has no pod whose Deployment could own the capacity objects.
+            "--set=csi.sidecars.provisioner.extraArgs={--capacity-ownerref-level=-1}",
+        ]
+        values = [registry, classes, *(local if local_pools else [])]
+        assert self.helm("install", "curve", CHART, "--create-namespace", *values) == ""
 
         self._start_driver("block", "")
         if shared:
@@ -104,7 +118,7 @@ class LocalInstallation:
 
     def _start_container(self, deployment: str, name: str, binary: str, *more: str) -> None:
         arguments = (*self._arguments(deployment, name), f"--kubeconfig={self.kubeconfig(deployment)}", *more)
-        self.start(name, program(binary), *arguments, *LONG_LEASE)
+        self.start(name, program(binary), *arguments, *LONG_LEASE, NAMESPACE=NAMESPACE)
 
     def _arguments(self, deployment: str, name: str) -> list[str]:
         pod = self.get("deployment", deployment, "-n", NAMESPACE)["spec"]["template"]["spec"]
@@ -216,9 +230,11 @@ class LocalInstallation:
 
 
 @contextmanager
-def installed(directory: Path, bucket: Path, *, shared: bool = False) -> Iterator[LocalInstallation]:
+def installed(
+    directory: Path, bucket: Path, *, shared: bool = False, local_pools: tuple[str, ...] = ()
+) -> Iterator[LocalInstallation]:
     """Provide an installation, then delete it with its disks and check that no process lacked a permission."""
     with ExitStack() as stack:
-        yield LocalInstallation(directory, bucket, stack, shared=shared)
+        yield LocalInstallation(directory, bucket, stack, shared=shared, local_pools=local_pools)
     lines = [line for log in directory.glob("*.out") for line in log.read_text().splitlines()]
     assert not [line for line in lines if "is forbidden: User" in line or "unknown field" in line][:5]

@@ -29,6 +29,7 @@ from e2e.smoke.workload import claim, late_binding_class, volume_snapshot
 from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
 from tests.support.control_plane import program
 from tests.support.ports import free_ports
+from tests.unit.docs.documents import ROOT, blocks
 
 pytestmark = [
     pytest.mark.etcd,
@@ -204,7 +205,7 @@ def test_changed_blocks_are_streamed_in_batches_from_an_offset(site: LocalInstal
         delta()
 
 
-def test_snapshot_is_copied_into_another_pool(site: LocalInstallation, tmp_path: Path) -> None:
+def test_snapshot_and_claim_are_copied_into_another_pool(site: LocalInstallation, tmp_path: Path) -> None:
     config = yaml.safe_load((site.layout.directory / "config" / "chunkserver1.yaml").read_text())
     address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
     config.update(dict.fromkeys(("name", "server", "zone", "pool"), "other"))
@@ -221,10 +222,15 @@ def test_snapshot_is_copied_into_another_pool(site: LocalInstallation, tmp_path:
     site.until("the pool is created", create_pool)
     take(site, "source")
     site.write("data", "second")
-    other = late_binding_class("other", {"pool": "other"}, volumeBindingMode="Immediate")
-    site.plane.apply(other, claim("copy", storage_class="other", snapshot="source"))
+    other = late_binding_class("curve-hdd", {"pool": "other"}, volumeBindingMode="Immediate")
+    site.plane.apply(other, claim("copy", storage_class="curve-hdd", snapshot="source"))
     assert site.read("copy") == "first"
-    assert ".other." in site.get("pv", site.volume_of("copy"))["spec"]["csi"]["volumeHandle"]
+    (of_guide,) = [each.text for each in blocks(ROOT / "docs/how-to/pools.md") if "name: data-hdd" in each.text]
+    site.plane.apply(yaml.safe_load(of_guide))
+    for name in ("copy", "data-hdd"):
+        assert ".other." in site.get("pv", site.volume_of(name))["spec"]["csi"]["volumeHandle"]
+    site.kubectl("delete", "pvc/data")
+    assert site.read("data-hdd") == "second"
 
 
 def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalInstallation) -> None:

@@ -101,7 +101,8 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
         return mds.ListPoolsReply(pools=pools)
 
     async def GetStatus(self, request: mds.Empty, context: Any) -> mds.StatusReply:
-        return mds.StatusReply(cluster_id="test", health=self.health)
+        reasons = [] if self.health == "healthy" else [mds.Reason(critical=self.health == "unavailable")]
+        return mds.StatusReply(cluster_id="test", health=self.health, reasons=reasons)
 
 
 class ControllerHarness:

@@ -74,6 +74,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     [
         (read(BLOCK, SHARED), ""),
         (read(BLOCK, owner="StrimziPodSet"), ""),
+        (read(BLOCK, volume("block.test", "1.c.local@n1.b"), ending=True), "curve pool abandon local@n1"),
         (read(BLOCK, owner=""), "no owner"),
         (read(BLOCK, owner="", ending=True), ""),
         (read(SHARED, owner="DaemonSet", ending=True), "belongs to this node"),

@@ -7,7 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from curve_csi.block import volume_id
+from curve_csi.block.snapshots import ids
 from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.pool_names import MAX_POOL_NAME_LENGTH, local_pool_name
 
 
 @given(number=st.integers(min_value=0, max_value=2**64 - 1))
@@ -19,6 +21,12 @@ def test_block_volume_id_round_trips_through_string(number: int) -> None:
 
 def test_longest_volume_id_fits_csi_limit_of_128_bytes() -> None:
     assert len(str(volume_id.create("c" * 48, "p" * 48, 2**64 - 1))) <= 128
+
+
+def test_longest_id_of_a_local_volumes_snapshot_fits_and_round_trips() -> None:
+    pool = local_pool_name("p" * MAX_POOL_NAME_LENGTH, "n" * 63 + ".example.com")
+    made = ids.SnapshotId(volume_id.create("c" * 48, pool, 2**64 - 1), 2**32 - 1)
+    assert len(str(made)) <= 128 and ids.parse_snapshot(str(made), "c" * 48) == made
 
 
 @pytest.mark.parametrize("text", ["nonsense", "1.a.b", "2.a.b.1", "1.a.b.xyz", "1.a.b.", "x" * 500])

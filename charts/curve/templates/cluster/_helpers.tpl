@@ -39,6 +39,21 @@ app.kubernetes.io/part-of: curve
 {{- end }}
 {{- end }}
 
+{{- /* A class for each local pool, as a YAML list, unless the values have one of that name. It is named like the file
+       system's class, and is encrypted if curve-block, or else the first class, is. */}}
+{{- define "curve.cluster.localClasses" -}}
+{{- $named := dict }}
+{{- range .Values.cluster.storageClasses }}{{ $_ := set $named .name . }}{{ end }}
+{{- $model := get $named "curve-block" | default (first (.Values.cluster.storageClasses | default list)) | default (dict "name" "curve-block") }}
+{{- range (.Values.cluster.spec.storage).pools }}
+{{- $name := printf "%s-%s" (eq $model.name "curve-block" | ternary "curve" $model.name) .name }}
+{{- if and .local (not (hasKey $named $name)) }}
+{{- $parameters := dict "pool" .name "csi.storage.k8s.io/fstype" "xfs" "onDelete" "purge" }}
+- {{ dict "name" $name "parameters" (merge $parameters (pick ($model.parameters | default dict) "encrypted")) | toJson }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- /* The Helm release that owns an existing object, as NAMESPACE/NAME. */}}
 {{- define "curve.cluster.owner" -}}
 {{- with dig "metadata" "annotations" "meta.helm.sh/release-name" "" . }}
@@ -130,6 +145,7 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- define "curve.cluster.storageClassNames" -}}
 {{- $names := list }}
 {{- range .Values.cluster.storageClasses }}{{ $names = append $names .name }}{{ end }}
+{{- range include "curve.cluster.localClasses" . | fromYamlArray }}{{ $names = append $names .name }}{{ end }}
 {{- with include "curve.cluster.xfsClass" . | fromYaml }}{{ $names = append $names .name }}{{ end }}
 {{- with include "curve.cluster.filesystem" . | fromYaml }}
 {{- if and .enabled .storageClass.enabled }}{{ $names = append $names .storageClass.name }}{{ end }}

@@ -1,5 +1,5 @@
 {{- if .Values.cluster.enabled }}
-{{- range .Values.cluster.storageClasses }}
+{{- range concat (.Values.cluster.storageClasses | default list) (include "curve.cluster.localClasses" . | fromYamlArray) }}
 ---
 {{ include "curve.cluster.storageClass" (dict "root" $ "class" . "value" "cluster.storageClasses" "driver" $.Values.csi.driverName "binding" "WaitForFirstConsumer") }}
 {{- end }}

@@ -106,8 +106,9 @@ spec:
       {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
              cache it for the PVC, and fail forever if that node loses its zone label. */}}
       {{- $provisioner = concat $provisioner (list "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false") }}
-      {{- if $.Values.csi.csiDriver.storageCapacity }}
-      {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
+      {{- if include "curve.csi.storageCapacity" $ }}
+      {{- /* With local volumes, there is an object for each node and class. The default is one update per second. */}}
+      {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2" "--kube-api-capacity-qps=10") }}
       {{- end }}
       {{- end }}
       {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}

@@ -12,7 +12,7 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: {{ .Values.csi.csiDriver.fsGroupPolicy }}
-  storageCapacity: {{ .Values.csi.csiDriver.storageCapacity }}
+  storageCapacity: {{ include "curve.csi.storageCapacity" . | default "false" }}
   requiresRepublish: false
   volumeLifecycleModes: [Persistent]
 {{- end }}

@@ -46,6 +46,9 @@ spec:
         - --certificate-dir={{ include "curve.csi.dataDir" $ }}/certificate
         - --http=0.0.0.0:{{ .Values.csi.node.httpPort }}
         {{- if $drivers.block }}
+        {{- if include "curve.csi.localVolumes" $ }}
+        - --local-volumes
+        {{- end }}
         - --trim-interval={{ mul .Values.csi.node.trimIntervalHours 3600 }}
         - --trim-state={{ include "curve.csi.dataDir" $ }}/trim.json
         - --ownership-port={{ add .Values.csi.node.httpPort 2 }}

@@ -138,7 +138,7 @@ rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, list, watch, create, patch, update, delete]
-{{- if .Values.csi.csiDriver.storageCapacity }}
+{{- if include "curve.csi.storageCapacity" . }}
 - apiGroups: [storage.k8s.io]
   resources: [csistoragecapacities]
   verbs: [get, list, watch, create, patch, update, delete]

@@ -45,6 +45,10 @@ class VolumeSources:
         self._backups = BlockBackups(backend)
         self._copies = Jobs()
 
+    def is_copying(self, path: str) -> bool:
+        """Return whether an earlier call has started a copy whose outcome has not been reported yet."""
+        return path in self._copies
+
     async def create(
         self, content: csi.VolumeContentSource, target: mds.CreateVolumeRequest, sizes: csi.CapacityRange
     ) -> mds.Volume:

@@ -131,3 +131,5 @@ snapshots:
       digest: sha256:6666666666666666666666666666666666666666666666666666666666666666
     extraArgs: ["--max-streaming-duration-min=30"]
     resources: {requests: {cpu: 16m, memory: 38Mi}}
+---
+localVolumes: true
