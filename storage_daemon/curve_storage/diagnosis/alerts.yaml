@@ -85,6 +85,7 @@ CurveVolumeStalled:
     max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
       curve_volume_condition{condition="stalled"}
     ) == 1
+    unless on (curve_cluster, path) curve_volume_local_fault
   for: 2m
   severity: critical
   summary: >-
@@ -96,13 +97,16 @@ CurveVolumeStalled:
     Look for `CurveDataUnavailable` and `CurvePoolFull`. If the cluster is healthy, check the node's network and the log
     of its volume host. See [I/O waits](volumes.md#io-waits).
 
+# The volumes of an abandoned pool fail until their pods are deleted, which is expected for a while.
 CurveVolumeIOErrors:
   expr: |-
     sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
       increase(curve_volume_errors_total[10m])
+      unless on (curve_cluster, path) max_over_time(curve_volume_local_fault[1h])
     ) > 0
     or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
       curve_volume_condition{condition=~"failed|broken"}
+      unless on (curve_cluster, path) max_over_time(curve_volume_local_fault[1h])
     ) == 1
   for: 1m
   severity: critical
@@ -142,13 +146,35 @@ CurveObjectStoreUnavailable:
     `curve fs store list` shows the stores. The log of the volume host gives the store's error. See
     [S3 errors](file-systems.md#s3-errors).
 
+CurveLocalVolumesUnavailable:
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason="local_volumes_unavailable"})
+  for: 5m
+  severity: warning
+  summary: A local disk is down or full.
+  meaning: The disk of a local pool is offline, has failed, has lost a replica or is full.
+  impact: The I/O of its volumes waits. Other volumes are not affected, and nothing is rebuilt.
+  diagnosis: >-
+    `curve status` names the pool, the cause and the PVCs. The metric `curve_volume_local_fault` lists them all.
+
+CurveLocalVolumesDamaged:
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
+  for: 0s
+  severity: warning
+  summary: A volume with one replica has corrupt blocks.
+  meaning: Blocks have failed their checksums, and there is no other replica to repair them from.
+  impact: Reads of these blocks fail until they are overwritten. Backups that include them fail too.
+  diagnosis: >-
+    `curve status` names the disk and the PVCs. Check the node's kernel log and the disk's SMART data.
+
 # During a long rolling upgrade some disk is always down, so only disks that stay down count.
 CurveRedundancyReduced:
   expr: |-
     max by (curve_cluster) (
       curve_cluster_health_reason{reason=~"copyset_degraded|replica_lost|replica_behind|replica_halted|zone_shared"}
     )
-    or count by (curve_cluster) (max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0)
+    or count by (curve_cluster) (
+      max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0 unless curve_disk_scatter_width == 0
+    )
   for: 15m
   severity: warning
   summary: Some data has less redundancy than it should.

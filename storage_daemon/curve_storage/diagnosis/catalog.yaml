@@ -144,6 +144,21 @@ copyset_unavailable:
   summary: Some data has no quorum, so its I/O waits.
   remedy: Start the chunkservers or metaservers that are down, and do not erase their disks.
   runbook: CurveDataUnavailable
+local_volumes_unavailable:
+  effect: may_block
+  link: replicas
+  summary: A local disk is down or full, so the I/O of its volumes waits.
+  detail: Other volumes are not affected.
+  remedy: >-
+    Bring the node or disk back, or free up space on it. If it is permanently lost,
+    [give up its volumes](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve pool abandon`.
+  runbook: CurveLocalVolumesUnavailable
+volumes_damaged:
+  effect: degraded
+  link: replicas
+  summary: A volume with one replica has corrupt blocks, and reads of them fail.
+  remedy: Restore the volume from a backup, or let the application copy its data again. Check the disk.
+  runbook: CurveLocalVolumesDamaged
 disk_full:
   severity: critical
   effect: may_block

@@ -17,13 +17,14 @@ from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import BLOCK, EntryRecord, PoolRecord
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
-from curve_storage.mds.view import capacity, trash
+from curve_storage.mds.view import capacity, local_disks, trash
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
 from curve_storage.mds.view.space_reserve import SpaceReserve
+from curve_storage.pool_names import split_pool_name
 from curve_storage.units import format_size
 
 MAX_PLAUSIBLE_TIME = 3 << 30
@@ -71,6 +72,8 @@ class MdsContext:
     directories: KeyedLocks = field(default_factory=KeyedLocks)
     # Protects changes of chunkserver, pool and copyset records.
     topology_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # Held while a pool is abandoned, and while a restore stores what it has found. It is taken before all other locks.
+    abandonment_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # The same object as `clock`: the local clock, corrected by the times that chunkservers report.
     time: ClusterClock = field(init=False)
     monitor: ClusterMonitor = field(init=False)
@@ -182,6 +185,18 @@ class MdsContext:
         """Return whether new data may be placed in the pool."""
         return pool.complete and pool.id not in self.closing_pools
 
+    def local_losses(self, pool: PoolRecord) -> dict[CopysetKey, str]:
+        """Return the cause for each copyset of a local pool whose disk or replica is lost, at least for now."""
+        return local_disks.find_losses(self.tables, self.monitor, pool, self.clock.monotonic())
+
+    def is_lost_local(self, key: CopysetKey) -> bool:
+        """Return whether a copyset is among the `local_losses` of its pool."""
+        return bool(local_disks.describe_loss(self.tables, self.monitor, key, self.clock.monotonic()))
+
+    def suggest_abandoning(self) -> str:
+        """See `local_disks.suggest_abandoning`."""
+        return local_disks.suggest_abandoning(self.tables, self.monitor, self.clock.monotonic())
+
     @contextmanager
     def allocating_in(self, pool: int) -> Iterator[None]:
         """Prevent the pool's deletion between choosing it and committing the allocation."""
@@ -200,7 +215,8 @@ class MdsContext:
         """Return the pool in which volumes that name it allocate segments, or raise FailedPrecondition."""
         pool = self.find_pool(name)
         if pool is None:
-            known = ", ".join(sorted(each.name for each in self.block_pools()))
+            names = {f"{split_pool_name(p.name)[0]}@NODE" if p.is_local else p.name for p in self.block_pools()}
+            known = ", ".join(sorted(names))
             hint = f"Create it, or use one of: {known}" if known else f"Create it first: curve pool create {name}"
             raise FailedPrecondition(f"there is no pool {name!r} for volumes", where=f"pool {name}", todo=hint)
         return pool

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
@@ -63,10 +64,14 @@ class CopysetLocation:
     Attributes:
         members: The address of each member, or "" if it is unknown.
         leader: The presumed leader, or 0 if it is unknown.
+        is_local: It belongs to a local pool.
+        is_lost: It is local and its replica is known to be out of service, so requests fail without waiting.
     """
 
     members: dict[int, str]
     leader: int
+    is_local: bool = False
+    is_lost: bool = False
 
 
 class CopysetCaller:
@@ -79,11 +84,15 @@ class CopysetCaller:
         self._transport = transport
         self._locate = locate
         self._clock = clock
-        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_CONCURRENT_CALLS))
         # Leader transfers have their own limit, so that they never delay fencing.
         self._handovers = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         # For each unresponsive chunkserver address: when its outage began, and when a request last went unanswered.
         self._outages: dict[str, tuple[float, float]] = {}
+
+    def _slot(self, key: CopysetKey) -> asyncio.Semaphore:
+        """Return the concurrency limit of a copyset. A local pool has its own, so that it cannot hold up the others."""
+        return self._slots[key[0] if self._locate(key).is_local else 0]
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
         deadline = self._clock.monotonic() + timeout
@@ -107,12 +116,12 @@ class CopysetCaller:
 
     async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> None:
         meta = msgspec.msgpack.encode({"group": group_id(*key), "volume": volume, "epoch": epoch})
-        async with self._slots:
+        async with self._slot(key):
             await self.call(key, MessageType.FENCE, meta, deadline)
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
         meta = msgspec.msgpack.encode({"group": group_id(*copyset), "volume": volume, "chunks": chunks})
-        async with self._slots:
+        async with self._slot(copyset):
             await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
 
     async def request(self, key: CopysetKey, type: int, meta: bytes, timeout: float, *, work: float = 0.0) -> bytes:
@@ -120,7 +129,7 @@ class CopysetCaller:
 
         `work` is how many more seconds than usual the leader may need for it, and extends all timeouts.
         """
-        async with self._slots:
+        async with self._slot(key):
             return await self.call(key, type, meta, self._clock.monotonic() + timeout + work, work)
 
     async def request_all(
@@ -130,7 +139,7 @@ class CopysetCaller:
         deadline = self._clock.monotonic() + timeout
 
         async def send(key: CopysetKey) -> bytes:
-            async with self._slots:
+            async with self._slot(key):
                 return await self.call(key, type, msgspec.msgpack.encode(requests[key]), deadline)
 
         return await gather_all([send(key) for key in requests])
@@ -146,6 +155,12 @@ class CopysetCaller:
         hint = 0
         while True:
             target = self._locate(key)
+            if target.is_lost:
+                raise Unavailable(
+                    "the local disk with the only replica is out of service",
+                    where=f"copyset {key[0]}/{key[1]}",
+                    todo="See `curve status`",
+                )
             order = [m for m in (hint, target.leader) if m in target.members]
             order += [m for m in target.members if m not in order]
             for member in dict.fromkeys(order):

@@ -24,9 +24,12 @@ COPYSETS_PER_PART = 500
 class CopysetSurvey:
     """The unhealthy copysets of the cluster, grouped by their problem. Each list is sorted.
 
+    The lists and counts that become health reasons of the whole cluster omit local pools.
+
     Attributes:
         not_available, not_healthy: How many cannot serve I/O, and how many lack a current replica for any reason.
         unavailable: Those that cannot serve I/O, except for the `creating` ones, which have not started yet.
+        local: The copysets of each local pool that cannot serve I/O for any reason, by pool ID.
         lost: Those that are available, and have a corrupt or missing replica.
         too_few_members: The other available ones that have fewer members than their pool requires.
         stuck: Those with a replica that no chunkserver can rebuild.
@@ -42,6 +45,7 @@ class CopysetSurvey:
     not_healthy: int = 0
     creating: int = 0
     unavailable: list[CopysetKey] = field(default_factory=list)
+    local: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
     lost: list[CopysetKey] = field(default_factory=list)
     too_few_members: list[CopysetKey] = field(default_factory=list)
     stuck: list[CopysetKey] = field(default_factory=list)
@@ -92,19 +96,23 @@ def _fill(survey: CopysetSurvey, context: MdsContext) -> Iterator[None]:
 
 
 def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
-    groups = view.suspect_groups()
-    survey.stuck += _keys(recover.find_stuck_recoveries(view))
+    groups = _replicated(view.suspect_groups())
+    survey.stuck += _keys(_replicated(recover.find_stuck_recoveries(view)))
     survey.crowded += _keys(copyset_balance.find_zone_violations(view))
     for chunkserver, stuck in copyset_balance.find_stuck_drains(view).items():
         survey.stuck_drains[chunkserver] += _keys(stuck)
-    survey.pending[recover.NAME] += len(recover.find_damaged(view))
+    survey.pending[recover.NAME] += len(_replicated(recover.find_damaged(view)))
     survey.pending[replica_count.NAME] += sum(len(group.members) < group.replicas for group in groups)
     survey.pending[copyset_balance.NAME] += sum(any(map(view.is_draining, group.members)) for group in groups)
 
 
 def _add_state(survey: CopysetSurvey, context: MdsContext, group: CopysetView, now: float) -> None:
     record = context.tables.copysets[group.key]
-    if not context.monitor.is_available(record, now, allow_handover=True):
+    is_available = context.monitor.is_available(record, now, allow_handover=True)
+    if group.is_local:
+        if not is_available or context.is_lost_local(group.key):
+            survey.local[record.pool].append(group.key)
+    elif not is_available:
         if record.established and now >= context.first_election_due.get(group.key, now):
             survey.unavailable.append(group.key)
         else:
@@ -123,9 +131,15 @@ def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView,
             survey.behind[member].append(group.key)
     current = (each for each in view.alive(group) if each not in behind and each not in halted)
     survey.healthy_replicas[group.key] = sum(not view.nodes[each].failed for each in current)
+    if context.is_lost_local(group.key):
+        return
     intact = [view.nodes[each] for each in group.members if each in view.nodes and each not in group.lost]
     missing = group.replicas - sum(not (disk.offline or disk.draining) for disk in intact)
     survey.rebuild_bytes += max(0, missing) * max((disk.size_of(group) for disk in intact), default=0)
+
+
+def _replicated(groups: Iterable[CopysetView]) -> list[CopysetView]:
+    return [group for group in groups if not group.is_local]
 
 
 def _keys(groups: Iterable[CopysetView]) -> list[CopysetKey]:

@@ -101,7 +101,7 @@ class FeatureLevelManager:
         if pending is None:
             return ""
         if pending.behind:
-            return f"{join_truncated(pending.behind)} must be upgraded first"
+            return f"{join_truncated(pending.behind)} must be upgraded first{self._context.suggest_abandoning()}"
         now = "To raise it now: curve feature-level raise"
         if self.is_disabled:
             return f"the automatic increase is disabled; to enable it: curve scheduler enable {NAME}. {now}"
@@ -165,7 +165,8 @@ class FeatureLevelManager:
         if pending.behind:
             raise FailedPrecondition(
                 f"feature level {pending.next} is not supported by {join_truncated(pending.behind)}",
-                todo="Upgrade them first. If a chunkserver is permanently gone: curve chunkserver drain ID",
+                todo="Upgrade them first. If a chunkserver is permanently gone: curve chunkserver drain ID"
+                + self._context.suggest_abandoning(),
             )
         await self._raise(pending.next)
 

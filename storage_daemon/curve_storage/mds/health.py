@@ -16,14 +16,17 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey, take_at_once
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.schedulers import recover
-from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
+from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, EntryRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.mds.view.reports import DiskState, OnlineState
+from curve_storage.pool_names import is_local_pool
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
+LOCAL_UNAVAILABLE, VOLUMES_DAMAGED = "local_volumes_unavailable", "volumes_damaged"
 NEARLY_FULL = threshold("pool_nearly_full", "percent") / 100
 """The fraction of a pool's raw capacity from which it is reported as nearly full."""
 MAX_LISTED = 5
@@ -71,6 +74,18 @@ def join_truncated(items: list[str]) -> str:
     return ", ".join(items[:MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
+def _name_volumes(context: MdsContext, volumes: Iterable[EntryRecord]) -> str:
+    return join_truncated(
+        [f"PVC {claim}" if (claim := each.labels.get(CLAIM_LABEL)) else context.tables.path(each) for each in volumes]
+    )
+
+
+def _local_pool_id(context: MdsContext, chunkserver: int) -> int:
+    """Return the ID of a chunkserver's pool if that exists and is local, and otherwise 0."""
+    pool = context.tables.pool_named(context.tables.chunkservers[chunkserver].pool)
+    return pool.id if pool is not None and pool.is_local else 0
+
+
 def _names(keys: list[CopysetKey]) -> str:
     return join_truncated([f"{pool}/{number}" for pool, number in keys])
 
@@ -116,10 +131,19 @@ def evaluate(context: MdsContext, survey: CopysetSurvey | None = None) -> list[H
                 f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
             )
         ]
+    survey = survey or take_at_once(context)
     reasons = [
         *_check_pools(context),
-        *(replace(reason, chunkserver_id=r.id) for r in in_use for reason in _check_chunkserver(context, r, now)),
-        *_check_copysets(context, survey or take_at_once(context)),
+        *(
+            replace(reason, chunkserver_id=r.id)
+            for r in in_use
+            if not r.is_local
+            for reason in _check_chunkserver(context, r, now)
+        ),
+        *_check_copysets(context, survey),
+        *_check_local_pools(context, survey, now),
+        *(reason for r in in_use if r.is_local for reason in _check_local_disk(context, r, now) if reason.pool_id),
+        *_check_bad_blocks(context, in_use),
         *_check_space(context),
         *_check_clocks(context),
         *_check_keys(context),
@@ -158,13 +182,16 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
         if pool.deleting:
             yield HealthReason(
                 "pool_incomplete",
-                f"the deletion of pool {pool.name} is not finished. To resume it, run: curve pool delete {pool.name}",
+                f"the deletion of pool {pool.name} is not finished. To resume it, run: "
+                f"curve pool {'abandon' if pool.abandoned else 'delete'} {pool.name}",
+                pool_id=pool.id,
             )
         elif not pool.complete:
             yield HealthReason(
                 "pool_incomplete",
                 f"the creation of pool {pool.name} was interrupted. To resume it, run `curve pool create {pool.name}` "
                 "with the same options",
+                pool_id=pool.id,
             )
 
 
@@ -224,6 +251,86 @@ def _check_chunkserver(context: MdsContext, record: ChunkServerRecord, now: floa
         yield HealthReason("disk_full", f"the disk of {describe_server(record)} is full and rejects writes. {todo}")
     if state is not None and state.halted:
         yield _halted_reason(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+
+
+def _check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -> Iterable[HealthReason]:
+    """Report the local volumes whose I/O waits, with one reason for each pool and cause."""
+    tables, volumes = context.tables, dict[str, list[EntryRecord]]()
+    for entry in tables.entries.values():
+        if is_local_pool(entry.pool) and not entry.deleted_ms:
+            volumes.setdefault(entry.pool, []).append(entry)
+
+    def report(pool: PoolRecord, affected: list[EntryRecord], cause: str, todo: str) -> HealthReason:
+        effect = f"I/O waits on {_name_volumes(context, affected)}" if affected else "No volume is affected"
+        message = f"in the local pool {pool.name}, {cause}. {effect}. {todo}"
+        return HealthReason(LOCAL_UNAVAILABLE, message, pool_id=pool.id, volume_ids=tuple(e.id for e in affected))
+
+    def stored_in(pool: PoolRecord, keys: set[CopysetKey]) -> list[EntryRecord]:
+        is_all = keys.issuperset(tables.pool_copysets.get(pool.id, ()))
+        return [e for e in volumes.get(pool.name, ()) if is_all or keys.intersection(tables.copysets_with_layers(e.id))]
+
+    for pool in (each for each in tables.pools.values() if each.is_local and not each.deleting):
+        stopped = set(survey.local.get(pool.id, ())) & tables.copysets.keys()
+        if stopped and (losses := context.local_losses(pool)):
+            todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
+            yield report(pool, stored_in(pool, stopped), ", and ".join(sorted(set(losses.values()))), todo)
+        elif any(
+            tables.copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped
+        ):
+            todo = "Unless their chunkserver is starting, read its log"
+            yield report(pool, stored_in(pool, stopped), f"{len(stopped)} copysets do not serve", todo)
+        elif stopped:
+            yield HealthReason("copyset_creating", f"copysets of pool {pool.name} are being created", pool_id=pool.id)
+        todo = "Delete volumes or snapshots in this pool, or add a disk to it"
+        for disk in context.members_of_pool(pool):
+            if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
+                cause = f"chunkserver {disk} is full and rejects writes that need space"
+                yield report(pool, stored_in(pool, tables.copysets_of[disk]), cause, todo)
+        if blocked := [each for each in volumes.get(pool.name, ()) if each.id in context.space_reserve.volumes]:
+            yield report(pool, blocked, "snapshots take space that is promised to other volumes", todo)
+
+
+def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
+    """Report the problems of a local pool's chunkserver that `_check_local_pools` does not."""
+    reasons, state = list[HealthReason](), context.monitor.servers.get(record.id)
+    if not context.tables.copysets_of.get(record.id):
+        reasons += (each for each in _check_chunkserver(context, record, now) if each.code != "disk_full")
+    elif state is not None and state.halted:
+        reasons.append(
+            _halted_reason(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+        )
+    elif failing_disks.is_failing(record):
+        message = (
+            f"{_describe_failures(record)}. It has the only replica of its volumes, so add a disk to pool "
+            f"{record.pool} and drain this one. If the disk is healthy, run: curve chunkserver activate {record.id}"
+        )
+        reasons.append(HealthReason("disk_error", message))
+    return [replace(each, chunkserver_id=record.id, pool_id=_local_pool_id(context, record.id)) for each in reasons]
+
+
+def check_unused_local_disks(context: MdsContext) -> list[HealthReason]:
+    """Return the problems of local disks whose pool does not exist. They are notices, because no data is affected."""
+    tables, now = context.tables, context.clock.monotonic()
+    return [
+        reason
+        for record in tables.chunkservers.values()
+        if record.is_local and record.admin != RETIRED and tables.pool_named(record.pool) is None
+        for reason in _check_local_disk(context, record, now)
+    ]
+
+
+def _check_bad_blocks(context: MdsContext, disks: list[ChunkServerRecord]) -> Iterable[HealthReason]:
+    for record in disks:
+        state, entries = context.monitor.servers.get(record.id), context.tables.entries
+        if state is not None and (volumes := [entries[i] for i in state.beat.damaged_volumes if i in entries]):
+            yield HealthReason(
+                VOLUMES_DAMAGED,
+                f"{describe_server(record)} has corrupt blocks of {_name_volumes(context, volumes)}, and there is no "
+                f"other replica. {remedy(VOLUMES_DAMAGED)}",
+                chunkserver_id=record.id,
+                pool_id=_local_pool_id(context, record.id),
+                volume_ids=tuple(each.id for each in volumes),
+            )
 
 
 def _describe_failures(record: ChunkServerRecord) -> str:
@@ -287,17 +394,24 @@ def _check_lagging_replicas(context: MdsContext, survey: CopysetSurvey) -> Itera
             f"of {len(groups)} copysets: {_names(groups)}. Do not stop any other chunkserver. Unless it is catching "
             f"up after an outage, check its disk and network, or drain it: curve chunkserver drain {chunkserver_id}",
             chunkserver_id=chunkserver_id,
+            pool_id=_local_pool_id(context, chunkserver_id),
         )
 
 
 def _check_drains(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
     for chunkserver_id, groups in sorted(survey.stuck_drains.items()):
+        record = context.tables.chunkservers[chunkserver_id]
+        # A failed disk counts as draining, but nothing can be copied from a local one.
+        if all(map(context.is_lost_local, groups)):
+            continue
+        place = f"pool {record.pool}" if record.is_local else "an unused zone"
         yield HealthReason(
             "drain_stuck",
-            f"{describe_server(context.tables.chunkservers[chunkserver_id])} cannot be drained: no chunkserver in an "
-            f"unused zone can take {len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the "
+            f"{describe_server(record)} cannot be drained: no chunkserver in {place} "
+            f"can take {len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the "
             f"drain: curve chunkserver activate {chunkserver_id}",
             chunkserver_id=chunkserver_id,
+            pool_id=_local_pool_id(context, chunkserver_id),
         )
 
 
@@ -314,13 +428,14 @@ def _check_disabled_schedulers(context: MdsContext, survey: CopysetSurvey) -> It
 
 def _check_space(context: MdsContext) -> Iterable[HealthReason]:
     tables, reserve = context.tables, context.space_reserve
-    if paths := [tables.path(tables.entries[each]) for each in reserve.volumes if each in tables.entries]:
+    blocked = [each for each in map(tables.entries.get, reserve.volumes) if each and not is_local_pool(each.pool)]
+    if paths := [tables.path(each) for each in blocked]:
         yield HealthReason(
             "snapshots_block_writes",
             f"the snapshots of {join_truncated(paths)} take space that is promised to other volumes, so writes to "
             f"these volumes wait if they need space on the nearly full chunkservers "
             f"{join_truncated(list(map(str, reserve.disks)))}. {remedy('snapshots_block_writes')}",
-            volume_ids=reserve.volumes,
+            volume_ids=tuple(each.id for each in blocked),
         )
     for pool in context.tables.pools.values():
         total = used = 0
@@ -360,9 +475,14 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
 
 def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:
     for server, ahead in sorted(context.time.skewed_servers().items()):
+        disks = (
+            each for each in context.tables.chunkservers.values() if each.server == server and each.admin != RETIRED
+        )
         machine = f"server {server}" if server else f"the machine of the leading MDS ({context.config.name})"
         yield HealthReason(
             "clock_wrong",
             f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. I/O "
             "is not affected, but each machine validates certificates with its own clock. " + remedy("clock_wrong"),
+            # This is 0 unless the machine has only local disks.
+            pool_id=min((_local_pool_id(context, each.id) for each in disks), default=0),
         )

@@ -330,4 +330,5 @@ class LeaderTerm:
             return CopysetLocation({}, 0)
         report = self.context.monitor.leaders.get(key)
         members = {member: self.context.tables.address_of(member) for member in record.members}
-        return CopysetLocation(members, report.leader if report else 0)
+        is_local = (pool := self.context.tables.pools.get(record.pool)) is not None and pool.is_local
+        return CopysetLocation(members, report.leader if report else 0, is_local, self.context.is_lost_local(key))

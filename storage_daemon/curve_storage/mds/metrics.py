@@ -89,6 +89,9 @@ _VOLUME_HELD_LIMIT = scraped.gauge(
 _VOLUME_REPLICAS = scraped.gauge(
     "curve_volume_healthy_replicas", "Fewest healthy replicas among the volume's copysets, if it has any", _VOLUME
 )
+_VOLUME_LOCAL_FAULT = scraped.gauge(
+    "curve_volume_local_fault", "1 for each volume whose only replica is unavailable, full or damaged", _VOLUME
+)
 _VOLUME_SNAPSHOTS = scraped.gauge("curve_volume_snapshots", "Snapshots of the volume", _VOLUME)
 _VOLUME_IOPS = scraped.gauge("curve_volume_iops_limit", "Limit on requests per second, if it is set", _VOLUME)
 _VOLUME_BANDWIDTH = scraped.gauge(
@@ -192,6 +195,10 @@ def _sample_health(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sampl
         yield _HEALTH.sample(state == health.overall_health(reasons), state)
     for code, critical in sorted({(reason.code, reason.critical) for reason in reasons}):
         yield _REASON.sample(1, code, "critical" if critical else "warning")
+    faults = (reason for reason in reasons if reason.code in (health.LOCAL_UNAVAILABLE, health.VOLUMES_DAMAGED))
+    for volume in sorted({volume for reason in faults for volume in reason.volume_ids}):
+        entry = context.tables.entries[volume]
+        yield _VOLUME_LOCAL_FAULT.sample(1, volume, context.tables.path(entry), *claims.claim_of(entry.labels))
 
 
 def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:

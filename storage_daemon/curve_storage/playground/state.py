@@ -39,6 +39,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
 
     Attributes:
         mark: A random ID that is put into the environment of every process of the playground.
+        local_pools: The pool of each chunkserver that follows the `chunkservers` of the default pool.
         sparse: Whether the chunkservers allocate disk space only when it is written.
         snapshotclone: Whether the snapshotclone service runs.
         backup_store: Where that service keeps backups, or "" if it makes only copies.

@@ -1589,8 +1589,11 @@ class AbandonPoolReply(_message.Message):
     POOL_ID_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     pool_id: _builtins.int
     snapshots: _builtins.int
+    cause: _builtins.str
+    """What has happened to its disks."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]:
         """Including those in the trash."""
@@ -1601,10 +1604,11 @@ class AbandonPoolReply(_message.Message):
         pool_id: _builtins.int = ...,
         volumes: _abc.Iterable[Global___Volume] | None = ...,
         snapshots: _builtins.int = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool_id", b"pool_id", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "pool_id", b"pool_id", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2246,6 +2250,7 @@ class HeartbeatRequest(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
     KEPT_MS_FIELD_NUMBER: _builtins.int
+    DAMAGED_VOLUMES_FIELD_NUMBER: _builtins.int
     chunkserver_id: _builtins.int
     secret: _builtins.str
     address: _builtins.str
@@ -2275,6 +2280,10 @@ class HeartbeatRequest(_message.Message):
     def failure(self) -> Global___DiskFailure:
         """The latest disk failure, even if it was before a restart."""
 
+    @_builtins.property
+    def damaged_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The volumes with bad blocks of which this disk has the only replica."""
+
     def __init__(
         self,
         *,
@@ -2298,10 +2307,11 @@ class HeartbeatRequest(_message.Message):
         failure: Global___DiskFailure | None = ...,
         now_ms: _builtins.int = ...,
         kept_ms: _builtins.int = ...,
+        damaged_volumes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "copysets", b"copysets", "disk", b"disk", "disk_message", b"disk_message", "failure", b"failure", "format_percent", b"format_percent", "full", b"full", "kept_ms", b"kept_ms", "level", b"level", "mark", b"mark", "now_ms", b"now_ms", "read_bps", b"read_bps", "read_iops", b"read_iops", "secret", b"secret", "used", b"used", "version", b"version", "write_bps", b"write_bps", "write_iops", b"write_iops"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "copysets", b"copysets", "damaged_volumes", b"damaged_volumes", "disk", b"disk", "disk_message", b"disk_message", "failure", b"failure", "format_percent", b"format_percent", "full", b"full", "kept_ms", b"kept_ms", "level", b"level", "mark", b"mark", "now_ms", b"now_ms", "read_bps", b"read_bps", "read_iops", b"read_iops", "secret", b"secret", "used", b"used", "version", b"version", "write_bps", b"write_bps", "write_iops", b"write_iops"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,17 @@ class ChunkStore:
             write_iops=rates.write_iops,
             read_bps=rates.read_bps,
             write_bps=rates.write_bps,
+            damaged_volumes=self._find_damaged_volumes(),
         )
+
+    def _find_damaged_volumes(self) -> tuple[int, ...]:
+        """Return the volumes that have known bad blocks in a copyset without another replica."""
+        by_group, volumes = self._copysets.by_group, set[int]()
+        alone = {group for group, copyset in by_group.items() if len(copyset.membership.voters) == 1}
+        for group in alone and alone & self._copysets.groups_with_bad_blocks():
+            owners = by_group[group].allocations.volumes
+            volumes.update(owners[chunk] for chunk in by_group[group].chunks.with_bad_blocks() if chunk in owners)
+        return tuple(sorted(volumes))
 
     def replica_size(self, group: int) -> int | None:
         """Return the bytes of a replica's chunks and layers, or None if it is not in service."""

@@ -27,6 +27,7 @@ from curve_storage.cli.output import (
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError, Unavailable
+from curve_storage.pool_names import split_pool_name
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, format_time
@@ -115,6 +116,19 @@ def _online(online: int, total: int) -> Text:
     return Text(f"{online} of {total} online", style="" if online == total else "yellow")
 
 
+def _merge_local_pools(pools: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the rows of the pools, with one row for all nodes of a local pool."""
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for pool in pools:
+        groups.setdefault(split_pool_name(pool["name"])[0], []).append(pool)
+    rows = []
+    for name, group in groups.items():
+        keys = "copysets", "copysets_healthy", "capacity", "allocated", "used"
+        sums = {key: sum(each[key] for each in group) for key in keys}
+        rows.append({**group[0], **sums, "name": f"{name} ({len(group)} nodes)", "id": "-"} if group[1:] else group[0])
+    return rows
+
+
 def render_status(data: dict[str, Any]) -> Group:
     """Render the status reply for the terminal."""
     head = Text.assemble(styled_state(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
@@ -158,5 +172,5 @@ def render_status(data: dict[str, Any]) -> Group:
         facts.add_row("feature level", str(feature["level"]))
     parts += [Text(), facts]
     if data["pools"]:
-        parts += [Text(), table(data["pools"], POOL_COLUMNS)]
+        parts += [Text(), table(_merge_local_pools(data["pools"]), POOL_COLUMNS)]
     return Group(*parts)

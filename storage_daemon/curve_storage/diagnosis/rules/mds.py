@@ -8,6 +8,7 @@ from curve_storage.diagnosis.catalog import entries, make_finding, remedy
 from curve_storage.diagnosis.model import ClusterState, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
+from curve_storage.pool_names import is_local_pool
 
 
 def check_mds(state: ClusterState) -> Iterator[Finding]:
@@ -38,15 +39,16 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
 
 
 def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
-    if reason.volumes:
+    if reason.volumes or reason.code == "local_volumes_unavailable":
         return [volume.name for volume in state.volumes if volume.id in reason.volumes]
     if reason.disk:
         return state.volumes_on_disk(reason.disk)
     if reason.pool:
         return state.volumes_on(lambda each: each.pool == reason.pool)
+    local = {disk.id for disk in state.disks if is_local_pool(disk.pool)}
     match reason.code:
         case "copyset_unavailable":
-            return state.volumes_on(lambda each: not each.available)
+            return state.volumes_on(lambda each: not each.available and local.isdisjoint(each.disks))
         case "replica_lost" | "copyset_degraded" | "recovery_stuck" | "scheduler_off":
             return [volume.name for volume in state.volumes if (volume.healthy_replicas or 0) < volume.replicas]
         case "zone_shared":

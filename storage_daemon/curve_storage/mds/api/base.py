@@ -74,7 +74,8 @@ class Service:
         a restore instead of concluding that its volume was deleted.
         """
         term = await self._confirmed_term(context)
-        if not term.context.tables.pools:
+        tables = term.context.tables
+        if not tables.pools and not any(pool.abandoned for pool in tables.deleted_pools.values()):
             raise Unavailable(
                 "the MDS has no pool: either the cluster is new or etcd has lost its data",
                 todo="If there were volumes, restore a backup: curve metadata restore FILE",

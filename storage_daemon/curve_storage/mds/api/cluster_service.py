@@ -8,7 +8,7 @@ from typing import Any
 import grpc.aio
 
 from curve_storage import __version__
-from curve_storage.mds import copyset_survey, health
+from curve_storage.mds import copyset_survey, health, pool_abandonment
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
@@ -17,6 +17,7 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
 
@@ -78,6 +79,25 @@ class TopologyService(Service, rpc.TopologyServicer):
         term = await self._confirmed_term(context)
         await term.run(delete_pool(term.context, request.name))
         return pb.Empty()
+
+    async def AbandonPool(self, request: pb.AbandonPoolRequest, context: Context[Any, Any]) -> pb.AbandonPoolReply:
+        term = self._leadership.term()
+        # A restore may be waiting for the lost disk.
+        if not term.restore.running:
+            term = await self._confirmed_term(context)
+        mds_context = term.context
+        pool = pool_abandonment.find_pool(mds_context, request.name, request.pool_id)
+        cause = pool_abandonment.check_abandonable(mds_context, pool)
+        entries = pool_abandonment.find_volumes(mds_context.tables, pool)
+        reply = pb.AbandonPoolReply(
+            pool_id=pool.id,
+            volumes=[convert.volume(mds_context, term.sessions, each) for each in entries],
+            snapshots=sum(mds_context.tables.count_snapshots(each.id) for each in entries),
+            cause=cause,
+        )
+        if not request.dry_run:
+            await term.run(pool_abandonment.abandon_pool(mds_context, term.namespace, pool.name, pool.id))
+        return reply
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
         mds_context = self._leadership.term().context
@@ -231,7 +251,10 @@ class AdminService(Service, rpc.AdminServicer):
             volume_bytes=sum(mds_context.tables.live_bytes.values()),
             feature_level=convert.feature_level(mds_context, term.feature_levels),
             mds_version=__version__,
-            notices=[pb.Reason(code="scheduler_disabled", message=m) for m in term.scheduler_loop.describe_disabled()],
+            notices=[
+                *(pb.Reason(code="scheduler_disabled", message=m) for m in term.scheduler_loop.describe_disabled()),
+                *(pb.Reason(**asdict(r)) for r in health.check_unused_local_disks(mds_context)),
+            ],
             io=convert.io_rates(mds_context, block_online),
         )
 
@@ -250,7 +273,8 @@ class AdminService(Service, rpc.AdminServicer):
         await term.run(
             term.node_liveness.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context))
         )
-        await record_facts(term, request.volumes, context)
+        entries = filter(None, map(term.context.tables.entries.get, request.volumes))
+        await record_facts(term, [each.id for each in entries if not is_local_pool(each.pool)], context)
         found = (term.context.tables.mounts.get(mount_id) for mount_id in request.mounts)
         mounts = [each for each in found if each is not None and each.node == request.node]
         return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})

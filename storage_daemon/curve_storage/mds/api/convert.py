@@ -307,6 +307,7 @@ def beat(request: pb.HeartbeatRequest) -> ServerReport:
         write_iops=request.write_iops,
         read_bps=request.read_bps,
         write_bps=request.write_bps,
+        damaged_volumes=tuple(request.damaged_volumes),
     )
 
 

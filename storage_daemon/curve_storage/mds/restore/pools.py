@@ -11,6 +11,7 @@ from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecor
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState
+from curve_storage.pool_names import local_pool_name, split_pool_name
 
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
@@ -67,7 +68,8 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
     for pool_id, pool in sorted(pools.items()):
         copysets = by_pool.get(pool_id, [])
         if newest[pool.name] != pool_id:
-            pool = replace(pool, name=f"deleted-{pool_id}")
+            name, node = f"deleted-{pool_id}", split_pool_name(pool.name)[1]
+            pool = replace(pool, name=local_pool_name(name, node) if node else name)
         elif not copysets:
             continue
         if pool_id not in tables.pools:

@@ -122,7 +122,16 @@ class RestoreProcedure:
         """Run all steps of the restore."""
         context = self._context
         await self._await_chunkservers()
-        self._inventory = await self._take_inventory()
+        while True:
+            deleted = len(context.tables.deleted_pools)
+            self._inventory = await self._take_inventory()
+            async with context.abandonment_lock:
+                # Otherwise the inventory may have volumes of a pool that has just been abandoned.
+                if deleted == len(context.tables.deleted_pools):
+                    return await self._apply_inventory()
+
+    async def _apply_inventory(self) -> None:
+        context = self._context
         meta_pools = {pool.id for pool in context.tables.pools.values() if pool.kind == META}
         self._has_skipped = bool(self._silent) or any(pool not in meta_pools for pool, _ in self._skipped_copysets())
         context.restore_status = "restoring the volumes"
@@ -181,7 +190,7 @@ class RestoreProcedure:
             context.restore_status = (
                 f"waiting for chunkservers {_ids(self._silent)}, which may hold copysets that were added after the "
                 "backup. Start them. If they are permanently lost or were retired: curve metadata restore --in-place "
-                "--skip-unreachable"
+                f"--skip-unreachable{self._context.suggest_abandoning()}"
             )
             await asyncio.sleep(_POLL_INTERVAL)
 
@@ -192,7 +201,7 @@ class RestoreProcedure:
         self._context.restore_status = (
             f"waiting for the inventory of copysets {_names(sorted(copysets))} ({copysets[min(copysets)]}). Start "
             "their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
-            "--skip-unreachable"
+            f"--skip-unreachable{self._context.suggest_abandoning()}"
         )
         await asyncio.sleep(_POLL_INTERVAL)
 
@@ -213,7 +222,7 @@ class RestoreProcedure:
         keys = sorted(self._context.tables.copysets)
         while True:
             await inventory.collect(self._context.tables, self._caller, keys, cluster_inventory)
-            keys = sorted(cluster_inventory.unreached)
+            keys = sorted(cluster_inventory.unreached.keys() & self._context.tables.copysets.keys())
             if not keys or self._skips_unreachable():
                 return
             await self._wait_for(cluster_inventory.unreached)

@@ -80,10 +80,8 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
     assert view.by_member is not None
     for node, keys in view.by_member.items():
         if _may_keep_leaders(view, node) and view.nodes[node].warmed_up:
-            missing = [pool for pool, count in counts.items() if node not in count]
-            if missing and keys:
-                for pool in {key[0] for key in keys}.intersection(missing):
-                    counts[pool][node] = 0
+            for pool in counts.keys() & {key[0] for key in keys}:
+                counts[pool].setdefault(node, 0)
 
 
 def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:

@@ -41,7 +41,7 @@ from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
-from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.mds.volumes.namespace import Namespace, check_pool_suits
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import format_quantity, format_size
@@ -194,6 +194,7 @@ class Clones:
                 where=target.path,
                 todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {target.pool}",
             )
+        check_pool_suits(pool, target.labels, target.path)
         size = target.size or source_size
         if size < source_size:
             raise OutOfRange(

@@ -105,7 +105,10 @@ class SpaceMeter:
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
         context, tables = self._context, self._tables
-        has_estimates = any(context.ledger.totals(pool.name).estimates for pool in context.block_pools())
+        has_estimates = any(
+            context.ledger.totals(pool.name).estimates and not context.local_losses(pool)
+            for pool in context.block_pools()
+        )
         # In both cases, requests may be waiting for the next measurement.
         if has_estimates or context.space_reserve.volumes:
             return _MEASURE_EVERY_SECONDS

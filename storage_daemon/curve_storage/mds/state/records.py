@@ -345,6 +345,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         pool: The name of its pool, which need not exist yet. It never changes.
         kind: The `PoolKind` of that pool.
         kept_ms: A recent value of the age counter on the disk; see `topology.disk_rollback`.
+        may_return: It was retired only because its pool was abandoned, and is used again if it returns.
     """
 
     id: int
@@ -366,6 +367,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     level: int = OLDEST
     kind: int = BLOCK
     kept_ms: int = 0
+    may_return: bool = False
 
     @property
     def place(self) -> Place:
@@ -398,6 +400,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         kind: The `PoolKind` of mds.proto.
         scatter_width: The lowest scatter width among its chunkservers when it was created.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
+        abandoned: It is being deleted together with its volumes; see `pool_abandonment`.
     """
 
     id: int
@@ -411,6 +414,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     grows: bool = False
     kind: int = BLOCK
     deleting: bool = False
+    abandoned: bool = False
     deleted: bool = False
     """The pool has been deleted, and this record is only a tombstone; see `pool_deletion`."""
 

@@ -97,6 +97,8 @@ class Tables:
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
     pools: dict[int, PoolRecord] = field(default_factory=dict)
+    # The pool that last had each name. It may have been deleted or renamed since.
+    _pool_ids: dict[str, int] = field(default_factory=dict, compare=False)
     deleted_pools: dict[int, PoolRecord] = field(default_factory=dict)
     copysets: dict[CopysetKey, CopysetRecord] = field(default_factory=dict)
     copysets_of: dict[int, set[CopysetKey]] = field(default_factory=dict)
@@ -218,6 +220,7 @@ class Tables:
                 self.deleted_pools[record.id] = record
             case PoolRecord():
                 self.pools[record.id] = record
+                self._pool_ids[record.name] = record.id
                 for key in self.pool_copysets.get(record.id, ()):
                     self._check_members(key, record)
             case FilesystemRecord():
@@ -419,7 +422,8 @@ class Tables:
 
     def pool_named(self, name: str) -> PoolRecord | None:
         """Return the pool with this name, even if its creation or deletion is unfinished."""
-        return next((pool for pool in self.pools.values() if pool.name == name), None)
+        pool = self.pools.get(self._pool_ids.get(name, 0))
+        return pool if pool is not None and pool.name == name else None
 
     def allocated_in(self, pool: int) -> int:
         """Return the bytes of all segments in a pool, without replication."""

@@ -141,6 +141,9 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._topology.record_disk_failure(chunkserver, beat)
+        # A disk that has deleted the replicas of its abandoned pool has shown that it works.
+        if record.may_return and full and not replicas and beat.disk is not DiskState.ERROR:
+            record = await self._topology.readmit(chunkserver)
         await self._store_memberships(chunkserver, [key for key, _ in replicas])
         reply = HeartbeatResult(
             want_full=not state.has_full_report,

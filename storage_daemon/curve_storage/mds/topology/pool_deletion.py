@@ -38,13 +38,19 @@ async def delete_pool(context: MdsContext, name: str) -> None:
             await context.state.commit(pool)
         finally:
             context.closing_pools.discard(pool.id)
-        keys = list(tables.pool_copysets.get(pool.id, ()))
-        for start in range(0, len(keys), MAX_CHANGES):
-            batch = keys[start : start + MAX_CHANGES]
-            await context.state.commit(delete=[tables.copysets[key] for key in batch])
-            context.operations.cancel(batch, "the pool was deleted", context.clock.monotonic())
-        await context.state.commit(replace(pool, copysets=0, deleted=True))
-        context.on_event("pool_deleted", {"pool": name, "id": pool.id})
+        await finish_deletion(context, pool)
+
+
+async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
+    """Delete the copysets of a closed pool and store its tombstone. The caller must hold the topology lock."""
+    tables = context.tables
+    keys = list(tables.pool_copysets.get(pool.id, ()))
+    for start in range(0, len(keys), MAX_CHANGES):
+        batch = keys[start : start + MAX_CHANGES]
+        await context.state.commit(delete=[tables.copysets[key] for key in batch])
+        context.operations.cancel(batch, "the pool was deleted", context.clock.monotonic())
+    await context.state.commit(replace(pool, copysets=0, deleted=True))
+    context.on_event("pool_deleted", {"pool": pool.name, "id": pool.id})
 
 
 def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
@@ -66,7 +72,9 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
             f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
             f"{volumes[0].original_path or tables.path(volumes[0])}",
             where=where,
-            todo="Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
+            todo=f"If its disk is permanently lost: curve pool abandon {pool.name}"
+            if context.local_losses(pool)
+            else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
         )
     if (
         context.allocating[pool.id]

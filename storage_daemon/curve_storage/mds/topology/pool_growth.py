@@ -58,10 +58,16 @@ async def grow_pools(context: MdsContext) -> int:
     context.first_election_due = {key: due for key, due in context.first_election_due.items() if due > now}
     if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
         return 0
-    return sum([await _grow(context, pool) for pool in list(tables.pools.values()) if pool.grows])
+    disks: dict[Place, list[int]] = {}
+    for each in tables.chunkservers.values():
+        if each.admin == READWRITE:
+            disks.setdefault(each.place, []).append(each.id)
+    return sum(
+        [await _grow(context, pool, disks.get(pool.place, [])) for pool in list(tables.pools.values()) if pool.grows]
+    )
 
 
-async def _grow(context: MdsContext, pool: PoolRecord) -> int:
+async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
     tables, now = context.tables, context.clock.monotonic()
     per_server = copysets_per_server(context.config, pool.place)
 
@@ -69,7 +75,6 @@ async def _grow(context: MdsContext, pool: PoolRecord) -> int:
         wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
         return min(wanted, MAX_COPYSETS) - pool.copysets
 
-    ids = [each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin == READWRITE]
     if not context.is_open(pool) or missing(len(ids)) <= 0:
         return 0
     nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]

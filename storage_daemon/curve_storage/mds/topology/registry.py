@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
@@ -206,7 +207,7 @@ class TopologyRegistry:
             self.authenticate(record.id, registration.secret)
         elif record.confirmed:
             raise self._wrong_secret(record)
-        if record.admin == RETIRED:
+        if record.admin == RETIRED and not record.may_return:
             raise FailedPrecondition(
                 f"chunkserver {record.id} was retired",
                 where=registration.address,
@@ -322,6 +323,16 @@ class TopologyRegistry:
                 self._context.on_event("chunkserver_moved", {"chunkserver": record.id, "address": changed.address})
         return changed
 
+    async def readmit(self, chunkserver: int) -> ChunkServerRecord:
+        """Put a working disk of an abandoned pool back into use, unless that pool is on another machine by now."""
+        async with self._context.topology_lock:
+            record = self._context.tables.chunkservers[chunkserver]
+            with suppress(FailedPrecondition):
+                self._check_place(record)
+                await self._context.state.commit(msgspec.structs.replace(record, admin=READWRITE, may_return=False))
+                self._context.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": READWRITE})
+            return self._context.tables.chunkservers[chunkserver]
+
     async def record_disk_failure(self, chunkserver: int, beat: ServerReport) -> None:
         """Record a disk failure that a heartbeat reports, and start draining a disk that fails repeatedly."""
 
@@ -395,6 +406,12 @@ class TopologyRegistry:
     def _check_destination(self, record: ChunkServerRecord) -> None:
         """Raise FailedPrecondition if no other chunkserver can take some of this one's replicas."""
         context, now = self._context, self._context.clock.monotonic()
+        if any(map(context.is_lost_local, context.tables.copysets_of.get(record.id, ()))):
+            raise FailedPrecondition(
+                f"cannot drain chunkserver {record.id}: it is out of service, and has the only replica of its data",
+                where=record.address,
+                todo=f"Start it. If its disk is permanently lost: curve pool abandon {record.pool}",
+            )
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
         immovable = copyset_balance.find_immovable(view, record.id)
         if not immovable:
@@ -407,11 +424,12 @@ class TopologyRegistry:
                 where=record.address,
                 todo="Retry in a few seconds",
             )
+        place = f"pool {record.pool}" if record.is_local else f"zone {record.zone} or in a new zone"
         raise FailedPrecondition(
             f"cannot drain {kind} {record.id}: no other {kind} is online, has space and is in a suitable zone for "
             f"{len(immovable)} of its copysets",
             where=record.address,
-            todo=f"Add or start a {kind} in zone {record.zone} or in a new zone. To let the drain wait for one, run: "
+            todo=f"Add or start a {kind} in {place}. To let the drain wait for one, run: "
             f"curve chunkserver drain {record.id} --force",
         )
 
@@ -483,7 +501,9 @@ class TopologyRegistry:
             if pool is not None:
                 if pool.deleting:
                     raise FailedPrecondition(
-                        "the pool is being deleted", where=name, todo=f"Finish that first: curve pool delete {name}"
+                        "the pool is being deleted",
+                        where=name,
+                        todo=f"Finish that first: curve pool {'abandon' if pool.abandoned else 'delete'} {name}",
                     )
                 self._check_same(pool, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:

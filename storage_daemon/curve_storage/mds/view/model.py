@@ -14,6 +14,7 @@ from typing import NamedTuple
 from curve_storage.mds.state.records import BLOCK, Place, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import capacity
+from curve_storage.pool_names import is_local_pool
 from curve_storage.units import TiB
 
 _PENALTIES_PER_TIER = 4
@@ -136,6 +137,10 @@ class CopysetView:
     unreached: frozenset[int] = frozenset()
     chunks: int = 0
 
+    @property
+    def is_local(self) -> bool:
+        return is_local_pool(self.place[1])
+
 
 Keys = Collection[CopysetKey]
 
@@ -185,6 +190,7 @@ class ClusterView:
     copying: dict[int, int] = field(default_factory=dict)
     # See `Operations.failed_attempts`.
     failed_attempts: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
+    _by_place: dict[Place, list[ChunkServerView]] = field(default_factory=dict)
     _targets: dict[Place, ReplicaTargets] = field(default_factory=dict)
     # The bytes of each chunkserver's recorded replicas, computed on first use, and how the steps will change them.
     _recorded_bytes: dict[int, int] = field(default_factory=dict)
@@ -232,11 +238,17 @@ class ClusterView:
             self._recorded_bytes[chunkserver_id] = self.sizes(self.by_member.get(chunkserver_id, ()))
         return self._recorded_bytes[chunkserver_id] + self._moving_bytes.get(chunkserver_id, 0)
 
+    def _nodes_in(self, place: Place) -> list[ChunkServerView]:
+        if not self._by_place:
+            for node in self.nodes.values():
+                self._by_place.setdefault(node.place, []).append(node)
+        return self._by_place.get(place, [])
+
     def shares(self, place: Place) -> dict[int, float]:
         """Return `shares_of` the chunkservers that will stay in a pool, or nothing if it does not exist."""
         if self.rules is None:
             self.rules = placement_rules(self.groups.values())
-        staying = (n for n in self.nodes.values() if n.place == place and not n.draining and not n.offline)
+        staying = (n for n in self._nodes_in(place) if not n.draining and not n.offline)
         return shares_of(staying, *self.rules[place]) if place in self.rules else {}
 
     def can_receive(self, node: ChunkServerView) -> bool:
@@ -303,7 +315,7 @@ class ClusterView:
         """Return the chunkservers of a pool that can take a replica now."""
         found = self._targets.get(place)
         if found is None:
-            nodes = [node for node in self.nodes.values() if node.place == place]
+            nodes = self._nodes_in(place)
             nominal = _NOMINAL_REPLICA * sum(node.weight for node in nodes) / max(1, len(nodes))
             found = self._targets[place] = ReplicaTargets(nominal)
             for node in filter(self.can_receive, nodes):

@@ -64,6 +64,7 @@ class ServerReport:
         failure: The error message of that failure.
         now_ms: The wall time of the chunkserver's machine, or 0 if it was not reported.
         kept_ms: The age counter on the disk; see `topology.disk_rollback`.
+        damaged_volumes: The volumes with bad blocks of which this disk has the only replica.
         read_bps: The bytes per second that clients have read since the previous heartbeat. The other rates are alike.
     """
 
@@ -82,6 +83,7 @@ class ServerReport:
     write_iops: int = 0
     read_bps: int = 0
     write_bps: int = 0
+    damaged_volumes: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)

@@ -106,7 +106,7 @@ class FactRecorder:
         for _ in range(math.ceil(timeout / _RETRY_SECONDS)):
             if await self._attempt(volume, max(_TIMEOUT_SECONDS, (deadline - clock.monotonic()) / 2), silent):
                 return
-            if clock.monotonic() >= deadline:
+            if clock.monotonic() >= deadline or self._has_lost_all_disks(volume):
                 break
             await asyncio.sleep(_RETRY_SECONDS)
         if restore_findings.has_skipped(self._tables):
@@ -120,6 +120,11 @@ class FactRecorder:
             where=f"volume {volume}",
             todo="Start the chunkservers that `curve status` reports as down, then retry the request",
         )
+
+    def _has_lost_all_disks(self, volume: int) -> bool:
+        entry = self._tables.entries.get(volume)
+        pool = self._tables.pool_named(entry.pool) if entry else None
+        return pool is not None and all(map(self._context.is_lost_local, self._tables.pool_copysets.get(pool.id, ())))
 
     async def try_to_record(self, volume: int) -> None:
         """Record a change on which no data depends. If no copyset answers, `run_once` records it later."""
@@ -232,7 +237,9 @@ class FactRecorder:
     def _is_available(self, key: CopysetKey) -> bool:
         """Return whether a copyset can commit. Its members have then also confirmed that the metadata is current."""
         record = self._tables.copysets.get(key)
-        return record is not None and self._context.monitor.is_available(record, self._context.clock.monotonic())
+        if record is None or self._context.is_lost_local(key):
+            return False
+        return self._context.monitor.is_available(record, self._context.clock.monotonic())
 
     @asynccontextmanager
     async def removal(self, volume: int, timeout: float) -> AsyncIterator[None]:

@@ -50,6 +50,8 @@ class VolumeGarbageCollector:
         if self._context.is_time_trusted() and not self._context.time.disputed:
             await self._namespace.purge(int(self._context.config.trash_retention * 1000))
         await self._finish_early_purges()
+        # The volumes of an abandoned pool are removed without the garbage collector.
+        self.blocked = {each: why for each, why in self.blocked.items() if each in self._context.tables.entries}
         done = 0
         for entry in self._context.tables.deleting():
             if self._context.tables.is_removable(entry):

@@ -23,12 +23,23 @@ from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
 TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)
 DATA_KEY_BYTES = 64
 """AES-256-XTS takes two keys of 256 bits."""
+
+
+def check_pool_suits(pool: str, labels: dict[str, str], where: str) -> None:
+    """Raise InvalidArgument if these are the labels of an object server's volume and the pool is local."""
+    if VOLUME_LABEL in labels and is_local_pool(pool):
+        raise InvalidArgument(
+            f"the objects of a shared file system cannot be stored in the local pool {pool}",
+            where=where,
+            todo="Use a replicated pool",
+        )
 
 
 class Namespace:
@@ -142,6 +153,7 @@ class Namespace:
         paths.check_size(size, self._context.config, where=path)
         snapshot_space.select_label(labels or {})
         sector = sector_size.parse(labels or {})
+        check_pool_suits(pool, labels or {}, path)
         parent = await self.resolve_parent(names, create_parents, owner)
         async with self._context.directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
@@ -487,6 +499,7 @@ class Namespace:
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
             snapshot_space.select_label(merged)
             sector_size.parse(merged)
+            check_pool_suits(entry.pool, merged, self._context.tables.path(entry))
             iops, rate = throttle if throttle is not None else (entry.iops, entry.bytes_per_second)
             changed = msgspec.structs.replace(entry, labels=merged, iops=iops, bytes_per_second=rate)
             if changed != entry:

@@ -18,6 +18,7 @@ from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.protocol import address_of
+from curve_storage.pool_names import is_local_pool
 
 
 @dataclass(slots=True)
@@ -85,6 +86,9 @@ class NodeLiveness:
 
         Afterwards the volumes reject the node's writes, but they remain attached to it. The call is idempotent.
 
+        A local volume only gets a new epoch, because its disk is on that node. This ends the node's session, and the
+        disk learns of the epoch before anyone can open the volume again.
+
         Raises:
             FailedPrecondition: The node has been silent for less than `silent` seconds or less than `session_ttl`.
             Unavailable: A copyset cannot be reached within `timeout` seconds.
@@ -113,4 +117,5 @@ class NodeLiveness:
                     )
                     await self._sessions.commit_epoch(entry)
                     context.on_event("volume_fenced", {"volume": volume_id, "node": node, "epoch": entry.epoch})
-                await self._attachments.fence(entry, max(0.1, deadline - context.clock.monotonic()))
+                if not is_local_pool(entry.pool):
+                    await self._attachments.fence(entry, max(0.1, deadline - context.clock.monotonic()))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
+from curve_storage.pool_names import is_local_pool
 
 
 def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, where: str) -> EntryRecord:
@@ -22,7 +23,14 @@ def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, whe
     Raises:
         InUse: The volume is attached without sharing, or with the other kind of write ownership.
         AlreadyExists: The volume is attached to this node in the other access mode.
+        InvalidArgument: The volume is local.
     """
+    if is_local_pool(entry.pool):
+        raise InvalidArgument(
+            f"cannot share the volume: it is in the local pool {entry.pool}",
+            where=where,
+            todo="Use a volume in a replicated pool",
+        )
     if entry.attached_node and not entry.shared:
         raise InUse(
             f"cannot share the volume: it is attached to node {entry.attached_node} alone",

@@ -218,6 +218,7 @@ class HeartbeatSender:
             write_iops=usage.write_iops,
             read_bps=usage.read_bps,
             write_bps=usage.write_bps,
+            damaged_volumes=usage.damaged_volumes,
             version=__version__,
             level=LEVEL,
             mark=self._mark.stored,

@@ -1,0 +1,140 @@
+"""Abandon a local pool that has lost a disk: delete it with its volumes and snapshots, without asking any copyset.
+
+1. Mark the pool as abandoned. Nothing new is placed in it, and a repeated request continues even if the disk is back.
+2. Mark each volume as purged and delete its snapshots. Only then delete segments, whose absence would read as zeros.
+3. Retire the chunkservers that are down.
+4. Delete the pool. Its tombstone makes a returning chunkserver delete its replicas; see `topology.pool_deletion`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import batches
+from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import DELETING, EntryRecord, EtcdRecord, PoolRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.topology.pool_deletion import finish_deletion
+from curve_storage.mds.view import local_disks
+from curve_storage.mds.view.builder import READWRITE, RETIRED
+from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.pool_names import is_local_pool
+
+_POLL_SECONDS = 0.05
+
+
+def find_pool(context: MdsContext, name: str, pool_id: int = 0) -> PoolRecord:
+    """Return the newest pool or tombstone with this name and, unless it is 0, this ID. Raises NotFound."""
+    context.state.check()
+    every = (*context.tables.pools.values(), *context.tables.deleted_pools.values())
+    found = [pool for pool in every if pool.name == name and pool_id in (0, pool.id)]
+    if not found:
+        raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
+    return max(found, key=lambda pool: pool.id)
+
+
+def check_abandonable(context: MdsContext, pool: PoolRecord) -> str:
+    """Return why the pool may be abandoned.
+
+    Raises:
+        FailedPrecondition: It is not local, or all its disks work.
+        Unavailable: The state of its disks is not known yet.
+    """
+    where = f"pool {pool.name}"
+    if not pool.is_local:
+        raise FailedPrecondition(
+            "cannot abandon the pool: it is not a local pool",
+            where=where,
+            todo="To replace a lost disk of this pool: curve chunkserver drain ID",
+        )
+    if pool.deleting:
+        return "it has already been deleted" if pool.deleted else "its deletion was interrupted"
+    if losses := context.local_losses(pool):
+        return ", and ".join(sorted(set(losses.values())))
+    if context.monitor.in_grace(context.members_of_pool(pool), context.clock.monotonic()):
+        raise Unavailable(
+            "cannot abandon the pool yet: this MDS has just become leader and does not know the state of its disks",
+            where=where,
+            todo="Retry in a few seconds",
+        )
+    raise FailedPrecondition(
+        "cannot abandon the pool: all its disks work",
+        where=where,
+        todo=f"To remove it anyway, delete its volumes and run: curve pool delete {pool.name}",
+    )
+
+
+def find_volumes(tables: Tables, pool: PoolRecord) -> list[EntryRecord]:
+    """Return the volumes of a local pool, including deleted ones, with each clone before its source."""
+    if pool.id not in tables.pools:
+        return []
+    # A restore renames a pool whose name was reused after the backup, so the segments count too.
+    return [
+        entry
+        for _, entry in sorted(tables.entries.items(), reverse=True)
+        if entry.pool == pool.name
+        or (is_local_pool(entry.pool) and any(key[0] == pool.id for key in tables.copysets_with_layers(entry.id)))
+    ]
+
+
+async def abandon_pool(context: MdsContext, namespace: Namespace, name: str, pool_id: int = 0) -> None:
+    """Abandon a pool, or resume doing so. Errors are those of `find_pool` and `check_abandonable`."""
+    async with context.abandonment_lock:
+        async with context.topology_lock:
+            pool = find_pool(context, name, pool_id)
+            cause = check_abandonable(context, pool)
+            if pool.deleted:
+                return
+            pool = replace(pool, complete=False, deleting=True, abandoned=True)
+            await context.state.commit(pool)
+        context.on_event("pool_abandoned", {"pool": name, "id": pool.id, "why": cause})
+        # Requests that were admitted before the pool was closed may still add volumes.
+        while context.reserved_bytes.get(name):
+            await asyncio.sleep(_POLL_SECONDS)
+        for entry in find_volumes(context.tables, pool):
+            await _remove_volume(context, namespace, entry.id)
+        async with context.topology_lock:
+            await _retire_lost_disks(context, pool)
+            await finish_deletion(context, pool)
+
+
+async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int) -> None:
+    tables = context.tables
+    async with context.locks.hold(volume):
+        if (entry := tables.entries.get(volume)) is None:
+            return
+        entry = replace(namespace.as_trashed(entry, tables.path(entry)), status=DELETING, attached_node="")
+        await context.state.commit(replace(entry, sources=(), pending_clone=None, pending_restore=None))
+        await _delete(context, [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()])
+        await _delete(context, tables.segments_of(volume).copy().values())
+        freed = [each for each in tables.freed.values() if each.volume == volume]
+        kinds = restore_findings.VOLUME, restore_findings.DATA_SKIPPED
+        findings = [tables.findings[kind, volume] for kind in kinds if (kind, volume) in tables.findings]
+        await _delete(context, [*tables.held.get(volume, {}).values(), *freed, *findings, entry])
+    context.flatten_progress.pop(volume, None)
+    context.restore_progress.pop(volume, None)
+    context.on_event("volume_removed", {"volume": volume, "path": entry.original_path})
+
+
+async def _delete(context: MdsContext, records: Iterable[EtcdRecord]) -> None:
+    async for batch in batches(records, MAX_CHANGES):
+        await context.state.commit(delete=batch)
+
+
+async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
+    tables, members = context.tables, context.members_of_pool(pool)
+    lost = [
+        replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
+        for record in tables.chunkservers.values()
+        if record.admin != RETIRED
+        and (record.place == pool.place or record.id in members)
+        and all(key[0] == pool.id for key in tables.copysets_of.get(record.id, ()))
+        and local_disks.describe_failure(context.monitor, record.id, context.clock.monotonic())
+    ]
+    await context.state.commit_in_batches(lost)

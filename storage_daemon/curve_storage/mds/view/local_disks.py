@@ -1,0 +1,47 @@
+"""Tell whether the disks of local pools are lost. This module performs no I/O.
+
+A local pool has no other replica to fail over to, and a lost disk can stay lost for weeks. Nothing that serves other
+pools may therefore wait for it.
+"""
+
+from __future__ import annotations
+
+from curve_storage.mds.state.records import PoolRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState
+
+
+def describe_failure(monitor: ClusterMonitor, disk: int, now: float) -> str:
+    """Return why a chunkserver serves nothing, as the end of a sentence about it, or "" if it works."""
+    state = monitor.servers.get(disk)
+    if state is not None and state.beat.disk is DiskState.ERROR:
+        return f"has a failed disk ({state.beat.disk_message or 'I/O errors'})"
+    if monitor.online(disk, now) is not OnlineState.ONLINE:
+        return f"has sent no heartbeat for {now - (state.last_seen if state else monitor.started):.0f} s"
+    return ""
+
+
+def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now: float) -> str:
+    """Return what has happened to the replica of a local copyset, or "" if it is intact or the pool is not local."""
+    pool, record = tables.pools.get(key[0]), tables.copysets.get(key)
+    if pool is None or record is None or not pool.is_local:
+        return ""
+    for member in record.members:
+        if failure := describe_failure(monitor, member, now):
+            return f"chunkserver {member} {failure}"
+    lost = monitor.lost(record, now)
+    return f"chunkserver {min(lost)} has a corrupt or missing replica" if lost else ""
+
+
+def find_losses(tables: Tables, monitor: ClusterMonitor, pool: PoolRecord, now: float) -> dict[CopysetKey, str]:
+    """Return the `describe_loss` of each copyset of a pool that has one."""
+    keys = tables.pool_copysets.get(pool.id, ()) if pool.is_local else ()
+    return {key: loss for key in keys if (loss := describe_loss(tables, monitor, key, now))}
+
+
+def suggest_abandoning(tables: Tables, monitor: ClusterMonitor, now: float) -> str:
+    """Return a sentence to append to a message about waiting for all disks, or "" if no local disk is lost."""
+    for pool in tables.pools.values():
+        if find_losses(tables, monitor, pool, now):
+            return f". If a local disk is permanently lost, give up its volumes first: curve pool abandon {pool.name}"
+    return ""
