@@ -18,3 +18,16 @@ volumeBindingMode: WaitForFirstConsumer
 allowVolumeExpansion: true
 parameters:
   csi.storage.k8s.io/fstype: xfs
+---
+# This class needs a local pool named `local`. See docs/how-to/pools.md.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: curve-local
+provisioner: block.csi.curve.io
+volumeBindingMode: WaitForFirstConsumer
+allowVolumeExpansion: true
+parameters:
+  csi.storage.k8s.io/fstype: xfs
+  pool: local
+  onDelete: purge

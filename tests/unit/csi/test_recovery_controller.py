@@ -180,6 +180,21 @@ async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: Fak
     assert not world.has_pod
 
 
+@pytest.mark.parametrize("in_use", [True, False])
+async def test_local_volume_stays_on_its_lost_node_while_other_pods_move(world: FakeCluster, in_use: bool) -> None:
+    handle = "1.c.local@n1.1"
+    world.put(VOLUMES, "block", spec={"csi": {"driver": DRIVERS["block"], "volumeHandle": handle}})
+    attachment = world.put(ATTACHMENTS, world.objects.attachment_name(handle, "n1"))
+    if in_use:
+        world.pod("block", name="local")
+    world.pod("fs")
+    world.hold("n1", silent_ms=60_000, mounts=[MOUNT], volumes=[mds.HeldVolume(id=1, epoch=1, pool="local@n1")])
+    world.running.remove("n1")
+    await world.watch(world.lost_nodes, 60)
+    assert not world.has_pod and attachment in world.stored.values()
+    assert (f"{PODS}/local" in world.stored, ("local", "CurvePodNotMoved") in world.reasons) == (in_use, in_use)
+
+
 async def test_daemonset_mount_is_released_when_node_is_deleted(world: FakeCluster) -> None:
     """Otherwise every node that an autoscaler removes would leak a mount."""
     world.pod("fs", owner="DaemonSet")
