@@ -1372,7 +1372,7 @@ spec:
                 type: object
               pools:
                 items:
-                  description: The health and usage of one pool.
+                  description: The health and usage of one pool. For a local pool, these are the sums over all nodes.
                   properties:
                     name:
                       type: string

@@ -52,7 +52,7 @@ class FakeKubelet:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._serving: list[str] = []
         self.dead: set[str] = set()
-        """The etcd members whose node is simulated as lost."""
+        """The StatefulSets whose node or disk is simulated as lost."""
 
     def address(self, pod: str) -> str:
         return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
@@ -77,6 +77,11 @@ class FakeKubelet:
             with suppress(NotFound):
                 if component_of(pod) == "etcd":
                     await self._member(pod)
+                    continue
+                if name.removesuffix("-0") in self.dead:
+                    if uid in self._processes:
+                        self._end(uid)
+                        await self._update_status(pod, ready=False)
                     continue
                 if uid not in self._processes:
                     self._processes[uid] = await self._start(pod)

@@ -60,7 +60,7 @@ class Capacity(ApiModel):
 
 
 class PoolStatus(ApiModel):
-    """The health and usage of one pool."""
+    """The health and usage of one pool. For a local pool, these are the sums over all nodes."""
 
     name: str
     replicas: int = 0

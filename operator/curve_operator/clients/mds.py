@@ -16,6 +16,7 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
@@ -23,6 +24,7 @@ from curve_storage.rpc.mds_client import MdsClient
 TIMEOUT = 5.0
 POOL_TIMEOUT = 60.0
 MAX_VOLUME_NAMES = 6
+MAX_LOCAL_REASONS = 6
 
 _DISK_STATES = {
     pb.DISK_STATE_NORMAL: "normal",
@@ -121,12 +123,21 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
     return replace(found, reasons=reasons, health=found.health if reasons else "healthy")
 
 
+def _reasons(status: pb.StatusReply) -> tuple[str, ...]:
+    """Return the messages of the health reasons. Those about local pools come last, and only a few are kept."""
+    pools = {pool.id for pool in status.pools if is_local_pool(pool.name)}
+    local = [reason.message for reason in status.reasons if reason.pool_id in pools]
+    if (omitted := len(local) - MAX_LOCAL_REASONS) > 0:
+        local[MAX_LOCAL_REASONS:] = [f"local pools have {omitted} more problem(s). List them: curve status"]
+    return (*(reason.message for reason in status.reasons if reason.pool_id not in pools), *local)
+
+
 def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple[str, ...] = ()) -> MdsView:
     """Convert the MDS's replies to an `MdsView`."""
     return MdsView(
         cluster_id=status.cluster_id,
         health=status.health,
-        reasons=tuple(reason.message for reason in status.reasons),
+        reasons=_reasons(status),
         leader=next((member.name for member in status.mds if member.leader), ""),
         pools=tuple(
             PoolView(
@@ -138,6 +149,9 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 pool.used,
                 pool.kind == pb.POOL_KIND_META,
                 pool.copysets_crowded,
+                pool.volumes,
+                pool.volumes_attached,
+                pool.allocated,
             )
             for pool in status.pools
         ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +12,7 @@ from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress
 from curve_operator.components.replica_server import PoolSpec, ReplicaServers
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
-from curve_operator.model.placement import ClusterLayout
+from curve_operator.model.placement import ClusterLayout, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
@@ -25,7 +25,8 @@ WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "200m", "memory": "160Mi"}}
 
 
-def _replicas(settings: ClusterSettings) -> ReplicaServers:
+def daemons_of(settings: ClusterSettings) -> ReplicaServers:
+    """Return the description of the cluster's chunkservers from which their manifests are made."""
     storage = settings.storage
     return ReplicaServers(
         settings,
@@ -40,35 +41,43 @@ def _replicas(settings: ClusterSettings) -> ReplicaServers:
 
 
 def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
-    return [_replicas(settings).certificate()] if settings.storage.enabled else []
+    return [daemons_of(settings).certificate()] if settings.storage.enabled else []
 
 
 def objects(context: PlanContext) -> list[Manifest]:
     if not context.settings.storage.enabled:
         return []
-    return _replicas(context.settings).objects(context, context.layout.slots)
+    return daemons_of(context.settings).objects(context, context.layout.slots)
 
 
 def pools_of(storage: StorageSettings) -> list[CreatePool]:
-    """Return the desired block pools, with the default pool first."""
+    """Return the desired block pools that are not local, with the default pool first."""
     return [
         CreatePool(pool.name, pool.replica_count, pool.zone_count, pool.copysets or 0, pool.scatter_width or 0)
         for pool in storage.pools.values()
+        if not pool.local
     ]
+
+
+def local_pools_of(slots: Sequence[Slot]) -> list[CreatePool]:
+    """Return the local pools that these disks form."""
+    found = sorted({slot.disk.pool for slot in slots if slot.is_local})
+    return [CreatePool(name, 1, 1, 0, 0, "a disk of its node is registered") for name in found]
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     storage, layout = context.settings.storage, context.layout
     if not storage.enabled:
         return Progress(True, True)
-    if not layout.slots:
+    slots = [slot for slot in layout.slots if not slot.is_local]
+    if not slots:
         plan.wait_for("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
-    daemons = _replicas(context.settings)
+    daemons = daemons_of(context.settings)
     blocker = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
-    disks = DiskSet("DisksRemoved", layout.slots, layout.removed, pools_of(storage), layout.missing_nodes)
-    progress = daemons.plan_rollout(
-        context, plan, layout.slots, plan_scale_in(context.observed, disks, context.now, plan), blocker
-    )
+    pools = [*pools_of(storage), *local_pools_of(layout.slots)]
+    disks = DiskSet("DisksRemoved", layout.slots, layout.removed, pools, layout.missing_nodes)
+    leaving = [item for item in plan_scale_in(context.observed, disks, context.now, plan) if not item.is_local]
+    progress = daemons.plan_rollout(context, plan, slots, leaving, blocker)
     plan.conditions.append(_plan_pools(context, plan, daemons, mds_serves=earlier["mds"].serves))
     return progress
 
@@ -189,6 +198,11 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
         )
     in_zones = {each.pool or DEFAULT_POOL for each in storage.volume_claim_sets or () if each.zones}
     for pool in storage.pools:
+        if pool.local and any(each.pool == pool.name for each in storage.volume_claim_sets or ()):
+            reader.problems.append(
+                f"storage.volumeClaimSets cannot use the local pool {pool.name}, because their chunkservers move "
+                "between nodes: choose another pool, or let the application use their StorageClass directly"
+            )
         if pool.name in in_zones and pool.zone_count < pool.replica_count:
             reader.problems.append(
                 f"storage.pools[{pool.name}].zones {pool.zones} would let two replicas in one zone share a node: "

@@ -30,6 +30,8 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         )
         slots += placed
         left.append(work)
+    replicated = {slot.name for slot in slots}
+    slots += tuple(slot for slot in layout.slots if slot.name not in replicated)
     metaservers, meta_left = layout.metaservers, None
     if settings.metaserver is not None:
         pool = metaserver.pool_of(settings.metaserver)

@@ -8,6 +8,7 @@ Chunkservers, metaservers and etcd share one budget, so that it changes atomical
 node goes first. With one budget each, two drains could each take one and wait for each other forever.
 
 Daemons on PVCs can move, but may find no other node. They share the budget and count towards their pod's node.
+The chunkservers of local pools have a budget of their own; see `local_pools`.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ from typing import NamedTuple
 from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
-from curve_operator.model.observed import ChunkserverView, component_of, host_path, is_up, ready_since
+from curve_operator.model.observed import ChunkserverView, component_of, host_path, is_local, is_up, ready_since
 from curve_operator.model.placement import ExistingDaemon
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects
+from curve_storage.pool_names import is_local_pool
 
 CATCH_UP_TIME = timedelta(minutes=10)
 """While the MDS is unreachable, a daemon that has been ready for this long is assumed to be up to date."""
@@ -139,6 +141,7 @@ def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonId
             _is_otherwise_healthy(context, component, pool),
         )
         for pool in {each.pool for each in daemons} | {view.pool for view in views}
+        if not is_local_pool(pool)
     ]
 
 
@@ -163,7 +166,7 @@ def _pool(
             candidates = (
                 [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
             )
-            if _is_unavailable(view):
+            if view.is_unavailable:
                 degraded |= {domains[name] for name in candidates} or {_Domain("", view.server)}
             else:
                 degraded |= {domains[name] for name in candidates if name in down}
@@ -183,7 +186,7 @@ def _current_node(context: PlanContext, daemon: str) -> str:
     pinned = {
         name: place[0]
         for (kind, name), item in observed.objects.items()
-        if kind == "StatefulSet" and (place := host_path(item))
+        if kind == "StatefulSet" and not is_local(item) and (place := host_path(item))
     }
     in_use = {*pinned.values(), *((pod.get("spec") or {}).get("nodeName") for pod in observed.pods)}
     started = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
@@ -196,19 +199,12 @@ def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
     return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.target_zone, daemon.node))
 
 
-def _is_unavailable(view: ChunkserverView) -> bool:
-    return not view.serving or view.state == "error"
-
-
 def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bool:
     """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
     observed, meta = context.observed, component == "metaserver"
     if observed.mds.known:
-        lacking = sum(each.copysets - each.copysets_healthy for each in observed.mds.pools if each.name == pool)
-        return lacking <= sum(
-            view.copysets for view in observed.mds.chunkservers if view.pool == pool and _is_unavailable(view)
-        )
+        return observed.mds.is_otherwise_healthy(pool)
     if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):
         return True
-    up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod))
+    up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod) and not is_local(pod))
     return all(context.now - (ready_since(pod) or context.now) >= CATCH_UP_TIME for pod in up)

@@ -13,12 +13,13 @@ from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, parse_time, ready_since
+from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, is_local, parse_time, ready_since
 from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
+from curve_storage.pool_names import is_local_pool, split_pool_name
 
 CATCH_UP_DELAY = timedelta(seconds=15)
 """How long a rolling restart waits after a daemon has become ready before it restarts the next one.
@@ -98,7 +99,9 @@ class ReplicaServers:
     def workload(self, slot: Slot) -> Manifest:
         settings, role = self.settings, self.component
         labels = names.labels(settings.name, role)
-        pool_labels = {**labels, names.LABEL_POOL: slot.disk.pool}
+        pool_labels = {**labels, names.LABEL_POOL: split_pool_name(slot.disk.pool)[0]}
+        if slot.is_local:
+            pool_labels[names.LABEL_LOCAL] = "true"
         device = slot.disk.device
         serve = [f"curve-{role}", "--config", f"/etc/curve/{role}.yaml"]
         prepare = ["curve-operator", "disk", "prepare", "--cluster", settings.uid, "--mount", DATA_PATH]
@@ -177,7 +180,7 @@ class ReplicaServers:
             blocker: A message about the components that must be updated first, or "".
         """
         observed = context.observed
-        leaving = [self._removed_workload(context, plan, item) for item in removed]
+        leaving = [self.removed_workload(context, plan, item) for item in removed]
         ready = context.count_ready([slot.name for slot in slots])
         # If only one failure domain is unready, it gets the new settings immediately, since they may be the fix. If
         # several are, those of their daemons that still send heartbeats are restarted one domain at a time.
@@ -198,7 +201,7 @@ class ReplicaServers:
         report_readiness(plan, observed, self.condition, self.component, f"{self.component}s", ready, len(slots), good)
         return Progress(good, done)
 
-    def _removed_workload(self, context: PlanContext, plan: Plan, item: ExistingDaemon) -> Manifest:
+    def removed_workload(self, context: PlanContext, plan: Plan, item: ExistingDaemon) -> Manifest:
         """Return the StatefulSet of a daemon that was removed from the spec, and plan its ConfigMap.
 
         The disk settings are taken from the live objects.
@@ -228,13 +231,13 @@ class ReplicaServers:
         mds = observed.mds
         if not mds.known:
             return f"the MDS is unreachable ({mds.error})"
-        if mds.copysets_healthy < mds.copysets:
-            return f"{mds.copysets - mds.copysets_healthy} of {mds.copysets} copysets are not healthy"
-        offline = [item for item in mds.chunkservers if not item.online]
+        if unhealthy := mds.unhealthy_replicated_copysets:
+            return f"{unhealthy} of {mds.copysets} copysets are not healthy"
+        offline = [item for item in mds.chunkservers if not item.online and not is_local_pool(item.pool)]
         if offline:
             return f"{'metaserver' if offline[0].meta else 'chunkserver'} {offline[0].id} is offline"
         for pod in observed.pods:
-            since = ready_since(pod)
+            since = None if is_local(pod) else ready_since(pod)
             if since is not None and now - since < CATCH_UP_DELAY and component_of(pod) == self.component:
                 return f"{pod['metadata']['name']} has just become ready, and its copysets must catch up first"
         return ""
@@ -270,7 +273,7 @@ class ReplicaServers:
         zones = {view.zone for view in online.values()}
         enough = len(online) >= pool.replicas and len(zones) >= pool.zones
         plural = f"{self.component}s"
-        if missing and not (enough and context.now - _first_started(context, slots) > REGISTRATION_TIMEOUT):
+        if missing and not (enough and context.now - first_started(context, slots) > REGISTRATION_TIMEOUT):
             text = f"pool {pool.name}: {len(online)} of {len(slots)} {plural} registered; missing {missing[0]}"
             plan.wait_for(text)
             return condition(False, f"WaitingFor{plural.capitalize()}", text)
@@ -286,7 +289,7 @@ class ReplicaServers:
         return condition(False, "Creating", f"pool {pool.name} is being created")
 
 
-def _first_started(context: PlanContext, slots: Sequence[Slot]) -> datetime:
+def first_started(context: PlanContext, slots: Sequence[Slot]) -> datetime:
     """Return when the first StatefulSet of these disks was created, or else when the cluster was."""
     workloads = [each for slot in slots if (each := context.observed.get("StatefulSet", slot.name))]
     times = [text for each in workloads if (text := each["metadata"].get("creationTimestamp"))]

@@ -117,6 +117,14 @@ class CreatePool:
 
 
 @dataclass(frozen=True)
+class DeletePool:
+    """Delete a pool in the MDS, which refuses if the pool has volumes."""
+
+    name: str
+    reason: str
+
+
+@dataclass(frozen=True)
 class SetAdminState:
     """Drain, retire or reactivate a chunkserver or metaserver in the MDS.
 
@@ -168,6 +176,7 @@ Action = (
     | IssueCertificate
     | StoreKeyring
     | CreatePool
+    | DeletePool
     | ConfirmDeletion
     | SetAdminState
     | ChangeEtcd
@@ -192,12 +201,14 @@ class Plan:
     Attributes:
         waiting: What the operator is waiting for. A cluster's status shows the first entry after "waiting for".
         updating: Whether a rolling update is in progress.
+        polling: Whether to reconcile again soon, even if there is no unfinished work to wait for.
     """
 
     actions: list[Action] = field(default_factory=list)
     waiting: list[str] = field(default_factory=list)
     conditions: list[ConditionUpdate] = field(default_factory=list)
     updating: bool = False
+    polling: bool = False
     removal_messages: dict[str, str] = field(default_factory=dict)
     """A status message for each daemon that was removed from the spec, by daemon name."""
     released: set[str] = field(default_factory=set)

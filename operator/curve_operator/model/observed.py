@@ -18,7 +18,7 @@ from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.placement import ExistingDaemon, Node
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
 Manifest = Mapping[str, Any]
@@ -36,6 +36,8 @@ class PoolView:
 
     Attributes:
         crowded: The number of copysets that span fewer zones than required.
+        volumes: The number of its volumes, including deleted ones that still have data or snapshots.
+        allocated: The bytes in its segments.
     """
 
     name: str
@@ -46,6 +48,9 @@ class PoolView:
     used: int
     meta: bool = False
     crowded: int = 0
+    volumes: int = 0
+    volumes_attached: int = 0
+    allocated: int = 0
 
 
 @dataclass(frozen=True)
@@ -78,6 +83,10 @@ class ChunkserverView:
     @property
     def serving(self) -> bool:
         return self.online and not self.missed_heartbeats and self.state != "formatting"
+
+    @property
+    def is_unavailable(self) -> bool:
+        return not self.serving or self.state == "error"
 
     @property
     def accepts_replicas(self) -> bool:
@@ -120,6 +129,19 @@ class MdsView:
 
     def pool(self, name: str) -> PoolView | None:
         return next((item for item in self.pools if item.name == name), None)
+
+    def is_otherwise_healthy(self, pool: str) -> bool:
+        """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
+        lacking = sum(each.copysets - each.copysets_healthy for each in self.pools if each.name == pool)
+        return lacking <= sum(view.copysets for view in self.chunkservers if view.pool == pool and view.is_unavailable)
+
+    @property
+    def unhealthy_replicated_copysets(self) -> int:
+        """The number of unhealthy copysets outside local pools."""
+        lacking = {each.name: each.copysets - each.copysets_healthy for each in self.pools}
+        local = sum(count for name, count in lacking.items() if is_local_pool(name))
+        # The MDS counts the totals and the pools at different moments.
+        return max(self.copysets - self.copysets_healthy, sum(lacking.values())) - local
 
     @property
     def known(self) -> bool:
@@ -224,15 +246,17 @@ class ObservedCluster(ObservedResource):
         found = []
         for item in self.workloads(component):
             annotations = item["metadata"].get("annotations") or {}
+            node = annotations.get(names.ANNOTATION_NODE, "")
+            pool = item["metadata"]["labels"].get(names.LABEL_POOL) or _default_pool(component)
             found.append(
                 ExistingDaemon(
                     item["metadata"]["name"],
-                    annotations.get(names.ANNOTATION_NODE, ""),
+                    node,
                     annotations.get(names.ANNOTATION_PATH, ""),
                     annotations.get(names.ANNOTATION_ZONE, ""),
                     annotations.get(names.ANNOTATION_SERVER, ""),
                     annotations.get(names.ANNOTATION_TARGET_ZONE, ""),
-                    item["metadata"]["labels"].get(names.LABEL_POOL) or _default_pool(component),
+                    local_pool_name(pool, node) if is_local(item) else pool,
                 )
             )
         return found
@@ -397,6 +421,11 @@ def parse_time(text: str) -> datetime:
 
 def component_of(item: Manifest) -> str:
     return str((item["metadata"].get("labels") or {}).get(names.LABEL_COMPONENT, ""))
+
+
+def is_local(item: Manifest) -> bool:
+    """Return whether a pod or StatefulSet is that of a chunkserver in a local pool."""
+    return names.LABEL_LOCAL in (item["metadata"].get("labels") or {})
 
 
 def host_path(workload: Manifest) -> tuple[str, str] | None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from curve_operator import names
 from curve_operator.api.cluster_spec import ChunkserverClaimSet, Pool, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
 OS_LABEL = "kubernetes.io/os"
@@ -56,6 +56,11 @@ class Slot:
     target_zone: str = ""
 
     @property
+    def is_local(self) -> bool:
+        """Whether the disk is in a local pool."""
+        return is_local_pool(self.disk.pool)
+
+    @property
     def has_simulated_zone(self) -> bool:
         """Whether the disk is in a made-up zone, which is needed when the cluster has fewer nodes than zones."""
         return bool(self.node) and self.server != self.node
@@ -81,6 +86,11 @@ class ExistingDaemon:
     server: str = ""
     target_zone: str = ""
     pool: str = DEFAULT_POOL
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the disk is in a local pool."""
+        return is_local_pool(self.pool)
 
     @property
     def location(self) -> str:
@@ -148,7 +158,9 @@ def compute_layout(
     """
     known = {node.name: node for node in nodes}
     requests = _requests(settings, nodes, {item.node for item in existing})
-    missing = tuple(dict.fromkeys(request.node for request in requests if request.node not in known))
+    # Nothing waits for a lost node that had only local disks.
+    only_local = {item.node for item in existing} - {item.node for item in existing if not item.is_local}
+    missing = [request.node for request in requests if request.node not in known and request.node not in only_local]
     slots: list[Slot] = []
     own_zones: dict[str, dict[str, str]] = {}
     notes: tuple[str, ...] = ()
@@ -164,7 +176,7 @@ def compute_layout(
     if settings.nodes:
         candidates = [name for name in settings.nodes if name in known]
     else:
-        candidates = list(dict.fromkeys(slot.node for slot in slots if slot.node))
+        candidates = list(dict.fromkeys(slot.node for slot in slots if slot.node and not slot.is_local))
     absent = tuple(name for name in settings.nodes if name not in known)
     members = _etcd_nodes(settings, candidates, etcd_now, known)
     unknown = tuple(dict.fromkeys((*missing, *absent)))
@@ -205,7 +217,7 @@ def _place_pool(
     existing = [item for item in existing if item.pool == pool.name]
     remembered = [item for item in remembered if item.pool == pool.name]
     needed = pool.zone_count
-    zones, notes = zones_of(requests, known, needed)
+    zones, notes = zones_of(() if pool.local else requests, known, needed)
     domains = _failure_domains(remembered)
     for node, on_node in _failure_domains(existing).items():
         domains.setdefault(node, {}).update(on_node)
@@ -215,6 +227,10 @@ def _place_pool(
     for request, disk in desired:
         name = names.chunkserver_name(cluster, request.node, disk.path)
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
+            continue
+        if pool.local:
+            own = replace(disk, pool=local_pool_name(pool.name, request.node))
+            slots.append(Slot(name, request.node, own, request.node, request.node))
             continue
         on_node = domains.setdefault(request.node, {})
         if name not in on_node:

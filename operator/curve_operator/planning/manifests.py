@@ -109,12 +109,15 @@ def disruption_budget(
     max_unavailable: int = 1,
     exempt: Sequence[str] = (),
     covered: Sequence[str] = (),
+    *,
+    local: bool = False,
 ) -> Manifest:
     """Return a PodDisruptionBudget.
 
     Args:
         covered: The components whose pods it selects. By default it selects those of `component`.
         exempt: The names of daemons of those components that it excludes.
+        local: Whether it selects the daemons of local pools among them, instead of the others.
     """
     labels = names.labels(settings.name, component)
     selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if covered else labels}
@@ -123,9 +126,17 @@ def disruption_budget(
         selector["matchExpressions"] = [
             {"key": names.LABEL_DAEMON, **how},
             {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(covered)},
+            {"key": names.LABEL_LOCAL, "operator": "Exists" if local else "DoesNotExist"},
         ]
     name = f"{settings.name}-{component}"
     return render(settings, "disruption.yaml.j2", name=name, labels=labels, selector=selector, away=max_unavailable)
+
+
+def local_disruption_budget(settings: ClusterSettings, exempt: Sequence[str]) -> Manifest:
+    """Return the PodDisruptionBudget that forbids evicting a ready local chunkserver unless it is named in `exempt`."""
+    budget = disruption_budget(settings, names.LOCAL_CHUNKSERVER, 0, exempt, ["chunkserver"], local=True)
+    budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
+    return budget
 
 
 def config_map(settings: ClusterSettings, name: str, component: str, files: dict[str, str]) -> Manifest:

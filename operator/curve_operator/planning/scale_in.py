@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from curve_operator import names
-from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, Plan, SetAdminState
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, DeletePool, Plan, SetAdminState
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_entries
 from curve_operator.model.observed import (
     ChunkserverView,
@@ -23,6 +23,7 @@ from curve_operator.model.observed import (
     ready_replicas,
 )
 from curve_operator.model.placement import ExistingDaemon, Slot
+from curve_storage.pool_names import is_local_pool
 from curve_storage.units import format_size
 
 GRACE_PERIOD = timedelta(minutes=5)
@@ -120,7 +121,10 @@ class _ScaleInPlanner:
                 self._plan.add(SetAdminState(daemon_id, "active" if view and view.draining else "", name, left, why))
             for daemon_id in self._identity(name).replaces:
                 view = self._views.get(daemon_id)
-                if view is not None and not view.serving and self._observed.get("StatefulSet", name):
+                # Nothing can rebuild the replicas of a local disk. It must come back, or its pool must be abandoned.
+                if view is None or (is_local_pool(view.pool) and view.copysets):
+                    continue
+                if not view.serving and self._observed.get("StatefulSet", name):
                     self._empty(name, view, f"the disk of {name} has been replaced")
 
     def release(self, item: ExistingDaemon) -> bool:
@@ -171,6 +175,12 @@ class _ScaleInPlanner:
         if hold:
             self._plan.removal_messages[item.name] = f"kept running: {hold}"
             return False
+        if item.is_local and self._is_obsolete(item.pool):
+            deletion = DeletePool(item.pool, "it is empty, and its disks were removed from spec")
+            if deletion not in self._plan.actions:
+                self._plan.add(deletion)
+            self._plan.removal_messages[item.name] = "its empty local pool is being deleted"
+            return True
         self._empty(item.name, view, f"{item.location} was removed from spec")
         text = f"daemon ID {view.id} is draining, {view.copysets} copysets are left"
         stuck = bool(view.copysets and self._shortages[item.pool])
@@ -179,26 +189,43 @@ class _ScaleInPlanner:
         elif view.draining and not view.copysets:
             text += f" (if this persists: curve chunkserver retire {view.id})"
         self._plan.removal_messages[item.name] = text
-        self._plan.wait_for(f"{item.location} to be drained")
+        if not item.is_local:
+            self._plan.wait_for(f"{item.location} to be drained")
+        elif not stuck:
+            self._plan.wait_for("the removed local disks to be drained")
         return not stuck
+
+    def _is_obsolete(self, name: str) -> bool:
+        """Return whether a pool exists although it has no volumes and is no longer desired."""
+        pool = self._observed.mds.pool(name)
+        is_empty = pool is not None and not pool.volumes and not pool.allocated
+        return is_empty and all(each.name != name for each in self._disks.pools)
 
     def _empty(self, name: str, view: ChunkserverView, why: str) -> None:
         """Plan the next step in emptying a disk: start its drain, or retire it if it is offline and empty."""
         mds = self._observed.mds
+        pool = mds.pool(view.pool)
+        is_available = mds.copysets_available == mds.copysets or pool is None or pool.copysets_healthy == pool.copysets
         if not view.draining:
             self._own_drains[name].add(view.id)
             self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._own_drains[name])), why))
-        elif not view.copysets and not view.online and mds.copysets_available == mds.copysets:
-            # The MDS does not automatically retire a disk that it has abandoned because of failures. All copysets must
-            # be available, because a leaderless one may be moving to this disk without the MDS knowing.
+        elif not view.copysets and not view.online and is_available:
+            # The MDS does not automatically retire a disk that it has abandoned because of failures. Its pool must be
+            # available, because a leaderless copyset may be moving to this disk without the MDS knowing.
             self._plan.add(SetAdminState(view.id, "retired", name, None, f"{why}, and it is empty"))
 
     def _drain_blocker(self, item: ExistingDaemon, view: ChunkserverView) -> str:
         """Return why the daemon's drain must not start, or "" if it may."""
         if view.online or view.copysets:
+            if item.is_local and self._shortages[item.pool]:
+                return self._shortages[item.pool]
             if view.online and view.missed_heartbeats:
                 return "the daemon has missed heartbeats, and will be drained when it recovers or is declared offline"
-            new = [slot for slot in self._disks.slots if slot.node == item.node and not self._identity(slot.name).id]
+            new = [
+                slot
+                for slot in self._disks.slots
+                if (slot.node, slot.is_local) == (item.node, item.is_local) and not self._identity(slot.name).id
+            ]
             if new and item.node:
                 return (
                     f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
@@ -225,6 +252,19 @@ class _ScaleInPlanner:
         pool = self._observed.mds.pool(name)
         if pool is None:
             return ""
+        if is_local_pool(name):
+            if self._is_obsolete(name):
+                return ""
+            if any(view.pool == name and view.copysets and view.is_unavailable for view in self._views.values()):
+                return (
+                    f"a disk of the local pool {name} is down: bring it back, or give up the pool's {pool.volumes} "
+                    f"volume(s) with `curve pool abandon {name}`"
+                )
+            if desired is None:
+                return (
+                    f"the local pool {name} has {pool.volumes} volume(s): add the disk back, add another one on that "
+                    "node, or delete the volumes and their snapshots and empty the trash"
+                )
         if desired is None:
             return (
                 f"pool {name} is not in spec but still exists: add it back, or move its data elsewhere and run "

@@ -22,6 +22,7 @@ _OUTAGES = {
     "ChunkserverReady": "ChunkserverUnavailable",
     "MetaserverReady": "MetaserverUnavailable",
     "SnapShotCloneReady": "SnapShotCloneUnavailable",
+    "LocalPoolsReady": "LocalPoolUnavailable",
     "ClusterReady": "ClusterUnavailable",
     "StoreReady": "ObjectStoreUnavailable",
     "MetadataReady": "MetadataUnavailable",

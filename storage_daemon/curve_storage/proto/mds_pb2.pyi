@@ -1671,6 +1671,8 @@ class Pool(_message.Message):
     LARGEST_VOLUME_FIELD_NUMBER: _builtins.int
     OFFLINE_FIELD_NUMBER: _builtins.int
     LEFT_WITH_OFFLINE_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    VOLUMES_ATTACHED_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
@@ -1695,6 +1697,11 @@ class Pool(_message.Message):
     """The usable capacity that is missing because disks are offline."""
     left_with_offline: _builtins.int
     """What `left` is once those disks are back."""
+    volumes: _builtins.int
+    """The next two are set only in lists of pools.
+    Including deleted volumes that have not been removed yet.
+    """
+    volumes_attached: _builtins.int
     kind: Global___PoolKind.ValueType
     def __init__(
         self,
@@ -1713,11 +1720,13 @@ class Pool(_message.Message):
         largest_volume: _builtins.int = ...,
         offline: _builtins.int = ...,
         left_with_offline: _builtins.int = ...,
+        volumes: _builtins.int = ...,
+        volumes_attached: _builtins.int = ...,
         kind: Global___PoolKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used", "volumes", b"volumes", "volumes_attached", b"volumes_attached"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

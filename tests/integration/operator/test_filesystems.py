@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -319,6 +320,92 @@ async def test_file_system_waits_for_its_pool_and_stores_its_data_there(site: Fi
     await site.until(FILESYSTEM, "shared", ready)
     request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=names.store_volume("shared")))
     assert (await (await site.cluster()).mds.namespace.GetVolume(request)).volume.pool == "hdd"
+
+
+LOCAL_DISK = {"path": "/local", "size": "256Mi", "pool": "local"}
+WITH_LOCAL_DISKS = {
+    "directories": [LOCAL_DISK],
+    "nodes": [{"name": "n0", "directories": [{"path": "/d", "size": "128Mi"}, LOCAL_DISK]}, {"name": "n1"}],
+    "pools": [{"name": "default", "replicas": 1, "copysets": 1}, {"name": "local", "local": True}],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [WITH_LOCAL_DISKS], indirect=True, ids=["local-disks"])
+async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_abandoned(
+    site: FilesystemHarness, kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
+    monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
+    kept, lost = (names.chunkserver_name("files", node, "/local") for node in ("n0", "n1"))
+    block, until = b"data" * 1024, partial(site.until, names.KIND, "files")
+
+    def is_settled(health: str, status: Any) -> bool:
+        return ready(status) and status["health"] == health and condition(status, "Progressing")["status"] == "False"
+
+    def can_evict(daemon: str) -> bool:
+        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": f"{daemon}-0"}})
+        address = f"/api/v1/namespaces/{site.namespace}/pods/{daemon}-0/eviction?dryRun=All"
+        done = kubernetes.kubectl("create", "--raw", address, "-f", "-", text=eviction)
+        assert not done.returncode or "disruption budget" in done.stderr, done.stderr
+        return not done.returncode
+
+    async def edit(**spec: Any) -> None:
+        await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": spec})
+
+    async def write_new_volume(node: str) -> None:
+        await mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=f"/{node}", size=GiB, pool=f"local@{node}"))
+        volume = await BlockVolume.open(cluster, path=f"/{node}", timeout=60)
+        await volume.write(0, block)
+        await volume.close()
+
+    await site.over_provision()
+    await edit(mds={"config": {"heartbeat.offline_after": "40"}})
+    await until(partial(is_settled, "Healthy"))
+    cluster = await site.cluster()
+    mds = cluster.mds
+    for node in ("n0", "n1"):
+        await write_new_volume(node)
+        await mds.namespace.AttachVolume(mds_pb2.AttachVolumeRequest(volume={"path": f"/{node}"}, node=node))
+    await until(lambda _: not can_evict(lost))
+
+    site.pods.dead.add(lost)
+    await site.pods.sync()
+    shutil.rmtree(site.pods.directory / f"{lost}-0-data")
+    status = await until(lambda status: status["copysets"]["available"] < status["copysets"]["total"])
+    assert (status["health"], condition(status, "Ready")["status"]) == ("Degraded", "True")
+    assert can_evict(lost)
+
+    await edit(image="curve:next")
+    status = await until(partial(is_settled, "Degraded"))
+    assert condition(status, "Reconciling")["status"] == "False"
+    pods = await site.kube.list("v1", "Pod", site.namespace, f"{names.LABEL_COMPONENT}=chunkserver")
+    assert [pod["spec"]["containers"][0]["image"] for pod in pods] == ["curve:next"] * 3
+
+    kubernetes.kubectl("cordon", "n0")
+    try:
+        await until(lambda _: can_evict(names.chunkserver_name("files", "n0", "/d")))
+        assert not can_evict(kept)
+        await mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume={"path": "/n0"}, node="n0"))
+        await until(lambda _: can_evict(kept))
+    finally:
+        kubernetes.kubectl("uncordon", "n0")
+
+    await until(lambda status: "curve pool abandon" in str(status["reasons"]))
+    await mds.topology.AbandonPool(mds_pb2.AbandonPoolRequest(name="local@n1"))
+    await until(lambda status: "retired" in condition(status, "LocalPoolsReady")["message"])
+    site.pods.dead.clear()
+    async with asyncio.timeout(120):
+        await until(partial(is_settled, "Healthy"))
+    await write_new_volume("n1")
+    volume = await BlockVolume.open(cluster, path="/n0", timeout=60)
+    assert bytes(await volume.read(0, len(block))) == block
+    await volume.close()
+
+    await edit(storage={"nodes": WITH_LOCAL_DISKS["nodes"][:1]})
+    await until(lambda status: "has 1 volume(s)" in condition(status, "DisksRemoved")["message"])
+    await mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume={"path": "/n1"}, force=True))
+    await until(lambda status: is_settled("Healthy", status) and len(status["disks"]) == 2)
 
 
 async def set_hard_disks(site: FilesystemHarness, count: int) -> None:

@@ -260,6 +260,9 @@ class World:
     def register(self, *, only: int | None = None, pool: bool = False, **more: Any) -> None:
         """Make the MDS reachable and register the running chunkservers, or the first `only` of them."""
         found = []
+        pools = {
+            each.name: each.pool for role in ("chunkserver", "metaserver") for each in self.observed().existing(role)
+        }
         for number, name in enumerate([*self.chunkservers()[:only], *self.metaservers()], 1):
             pod = next(pod for pod in self.pods if pod["owner"] == name)
             address = pod["status"]["podIP"]
@@ -270,7 +273,7 @@ class World:
                     address=join_address(address, 8200),
                     server=annotations[names.ANNOTATION_NODE],
                     zone=annotations[names.ANNOTATION_ZONE],
-                    pool=self.objects["StatefulSet", name]["metadata"]["labels"][names.LABEL_POOL],
+                    pool=pools[name],
                     online=True,
                     state="normal",
                     format_percent=100,

@@ -173,9 +173,13 @@ def test_disk_of_deleted_node_is_drained_only_after_it_is_offline(make_world: An
     world.change(4, online=False)
     assert rounds(world) == [(4, "draining")]
     world.change(4, copysets=0)
-    world.mds = replace(world.mds, copysets_available=23)
+    (pool,) = world.mds.pools
+    world.mds = replace(world.mds, copysets_available=23, pools=(replace(pool, copysets_healthy=23),))
     assert rounds(world) == []
     world.mds = replace(world.mds, copysets_available=24)
+    assert world.plan().actions
+    # A copyset of another pool cannot be moving to this disk.
+    world.mds = replace(world.mds, copysets=28, pools=(pool,))
     assert rounds(world) == [(4, "retired"), *GONE]
 
 

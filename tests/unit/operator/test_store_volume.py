@@ -65,6 +65,13 @@ def made() -> FilesystemHarness:
     return place
 
 
+def test_store_in_a_local_pool_is_refused() -> None:
+    place = FilesystemHarness({"objectServer": {"pool": "near"}})
+    pools = [{"name": "default"}, {"name": "near", "local": True}]
+    place.cluster["spec"]["storage"] = {**place.cluster["spec"]["storage"], "pools": pools}
+    assert not calls(place) and "cannot be in the local pool near" in place.status.message
+
+
 def test_creation_order_is_pool_volume_pods_filesystem() -> None:
     place = FilesystemHarness({"objectServer": {"size": "1500Mi"}})
     place.cluster["status"]["poolCreated"] = False

@@ -23,6 +23,7 @@ from curve_operator.model.actions import (
     ConfirmDeletion,
     CreatePool,
     Delete,
+    DeletePool,
     IssueCertificate,
     Plan,
     Scale,
@@ -117,6 +118,8 @@ def _describe(action: Action) -> str:
             return "write the token keyring"
         case CreatePool(name=name):
             return f"create pool {name}"
+        case DeletePool(name=name):
+            return f"delete pool {name}"
         case SetAdminState(id=daemon_id, state=state, workload=workload):
             return (
                 f"set daemon ID {daemon_id} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
@@ -184,6 +187,9 @@ async def _apply_action(
                 ),
                 timeout=POOL_TIMEOUT,
             )
+        case DeletePool(name=name):
+            client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+            await client.topology.DeletePool(pb.DeletePoolRequest(name=name), timeout=POOL_TIMEOUT)
         case SetAdminState():
             await _set_admin_state(kube, mds, settings, observed, action)
         case ChangeEtcd():

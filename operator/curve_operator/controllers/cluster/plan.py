@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.components import COMPONENTS, dashboard, fs_worker, snapshotclone
+from curve_operator.components import COMPONENTS, dashboard, fs_worker, local_pools, snapshotclone
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
@@ -90,6 +90,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     progress: dict[str, Progress] = {}
     for component in COMPONENTS:
         progress[component.NAME] = component.advance(context, plan, progress)
+    local_pools.plan_local_pools(context, plan, progress)
     fs_worker.plan_worker(settings, observed, plan)
     dashboard.plan_dashboard(settings, observed, plan)
     plan.conditions.append(backup.condition(settings, observed, is_outdated=snapshotclone.is_reconfiguring(context)))

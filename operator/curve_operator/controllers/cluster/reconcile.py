@@ -101,4 +101,4 @@ class ClusterReconciler:
             return REQUEUE_WAITING
         if changed:
             return REQUEUE_CHANGED
-        return REQUEUE_WAITING if plan.waiting else REQUEUE_IDLE
+        return REQUEUE_WAITING if plan.waiting or plan.polling else REQUEUE_IDLE

@@ -26,13 +26,13 @@ from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_entries
-from curve_operator.model.observed import ObservedCluster, pod_failure
+from curve_operator.model.observed import ObservedCluster, PoolView, pod_failure
 from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import META_POOL
 from curve_operator.planning import zone_spread
 from curve_operator.status.publisher import NEGATIVE_CONDITIONS, merge_conditions
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.pool_names import DEFAULT_POOL, split_pool_name
 from curve_storage.units import format_size
 
 
@@ -205,16 +205,19 @@ def _pools(observed: ObservedCluster) -> list[PoolStatus]:
     # A CEL rule reads from this list which pools exist, so it must outlast an outage of the MDS.
     if not observed.mds.known:
         return [PoolStatus.model_validate(item) for item in observed.status.get("pools") or ()]
+    groups: dict[str, list[PoolView]] = {}
+    for item in observed.mds.pools:
+        groups.setdefault(split_pool_name(item.name)[0], []).append(item)
     return [
         PoolStatus(
-            name=item.name,
-            replicas=item.replicas,
-            copysets=item.copysets,
-            copysets_healthy=item.copysets_healthy,
-            capacity=format_size(item.capacity),
-            used=format_size(item.used),
+            name=name,
+            replicas=items[0].replicas,
+            copysets=sum(item.copysets for item in items),
+            copysets_healthy=sum(item.copysets_healthy for item in items),
+            capacity=format_size(sum(item.capacity for item in items)),
+            used=format_size(sum(item.used for item in items)),
         )
-        for item in observed.mds.pools
+        for name, items in groups.items()
     ]
 
 

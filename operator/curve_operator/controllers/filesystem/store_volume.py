@@ -105,6 +105,13 @@ def _plan_missing(
         return _store_not_ready(
             "Starting", f"volume {path} cannot be created until the chunkserver pool exists: see the cluster's status"
         )
+    pool = observed.cluster.storage.pools.get(desired.pool) if observed.cluster else None
+    if pool is not None and pool.local:
+        return _store_not_ready(
+            "LocalPool",
+            f"volume {path} cannot be in the local pool {pool.name}, because all files would be lost with one node: "
+            "set objectServer.pool to another pool",
+        )
     if not observed.deleting:
         plan.calls.append(CreateVolume(desired.name, size, desired.pool, "the volume does not exist yet"))
     return _store_not_ready("Starting", f"volume {path} is being created")

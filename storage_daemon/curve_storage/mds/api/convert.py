@@ -183,7 +183,13 @@ def pool(context: MdsContext, record: PoolRecord) -> pb.Pool:
 
 def pools(context: MdsContext) -> list[pb.Pool]:
     unhealthy = _count_unhealthy(context)
-    return [_pool(context, record, unhealthy[record.id]) for record in context.tables.pools.values()]
+    described = [_pool(context, record, unhealthy[record.id]) for record in context.tables.pools.values()]
+    volumes = [entry for entry in context.tables.entries.values() if not entry.directory]
+    total = Tally(entry.pool for entry in volumes)
+    attached = Tally(entry.pool for entry in volumes if (entry.attached_node or entry.shared) and not entry.deleted_ms)
+    for each in described:
+        each.volumes, each.volumes_attached = total[each.name], attached[each.name]
+    return described
 
 
 def _count_unhealthy(context: MdsContext) -> Tally[int]:

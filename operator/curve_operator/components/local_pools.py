@@ -1,0 +1,207 @@
+"""Plan the local pools: their creation, the restarts of their chunkservers, and their PodDisruptionBudget.
+
+A local pool has one replica on one node. Its loss concerns only its own volumes, so nothing else waits for it. But each
+restart of its chunkserver pauses those volumes, so these restarts come last. `planning.scale_in` removes local disks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+
+from curve_operator import names
+from curve_operator.components import chunkserver, replica_server, snapshotclone
+from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
+from curve_operator.model.actions import ConditionUpdate, Delete, Plan
+from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
+from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, pod_failure, ready_since
+from curve_operator.model.placement import Slot
+from curve_operator.planning import manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
+from curve_storage.pool_names import DEFAULT_POOL
+
+CONDITION = "LocalPoolsReady"
+START_TIMEOUT = timedelta(minutes=10)
+"""How long the operator waits for a local chunkserver that it has created or restarted."""
+MAX_FAILED_NODES = 2
+"""A rollout stops when the chunkservers of this many nodes have not come back, because the change is then suspect."""
+MAX_CREATIONS = 8
+"""The most pools that one reconcile creates. Each takes seconds, during which the operator does nothing else."""
+_SLOW_RESTARTS = 4
+"""After this many restarts of a container, the kubelet waits more than a minute before the next."""
+
+
+def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> None:
+    """Add the next steps for all local pools to the plan. `earlier` has the progress of the components."""
+    observed = context.observed
+    slots = [slot for slot in context.layout.slots if slot.is_local]
+    leaving = [item for item in context.layout.removed if item.is_local and item.name not in plan.released]
+    if not slots and not leaving:
+        if observed.get("PodDisruptionBudget", name := f"{context.settings.name}-{names.LOCAL_CHUNKSERVER}"):
+            plan.add(Delete("policy/v1", "PodDisruptionBudget", name, "there are no local disks"))
+        return
+    _plan_budget(context, plan)
+    identities = match_daemon_ids(observed)
+    retired = {name for name, each in identities.items() if each.id in observed.mds.retired}
+    blocker = "" if observed.mds.known else f"the MDS is unreachable ({observed.mds.error})"
+    # The snapshotclone service is also unready while its bucket is, which says nothing about the new settings.
+    if plan.updating or not all(each.done for name, each in earlier.items() if name != snapshotclone.NAME):
+        blocker = "the other daemons must be updated first"
+    daemons = chunkserver.daemons_of(context.settings)
+    desired = [*map(daemons.workload, slots), *(daemons.removed_workload(context, plan, item) for item in leaving)]
+    _plan_rollout(context, plan, {each["metadata"]["name"]: each for each in desired}, retired, blocker)
+    _plan_retries(context, plan, [slot for slot in slots if slot.name in retired])
+    _plan_creation(context, plan, slots)
+    _report(context, plan, slots, identities)
+
+
+def _plan_budget(context: PlanContext, plan: Plan) -> None:
+    """Keep a drain from evicting a local chunkserver before the applications, whose unmounts would then hang."""
+    observed, exempt = context.observed, []
+    for item in observed.existing(chunkserver.NAME):
+        if item.is_local and observed.mds.known:
+            pool, node = observed.mds.pool(item.pool), observed.nodes_by_name.get(item.node)
+            # Until the node is cordoned, a volume can be attached at any moment between two reconciles.
+            cordoned = node is not None and node.unschedulable
+            if pool is None or not pool.volumes or (cordoned and not pool.volumes_attached):
+                exempt.append(item.name)
+            else:
+                plan.polling |= cordoned
+    budget = manifests.local_disruption_budget(context.settings, exempt)
+    if observed.mds.known or observed.get(budget["kind"], budget["metadata"]["name"]) is None:
+        plan_objects(plan, [budget], observed.get)
+
+
+def _plan_rollout(
+    context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
+) -> None:
+    """Plan the StatefulSets, and restart the running chunkservers one node at a time.
+
+    A StatefulSet has an annotation from its restart until it serves again. That tells a chunkserver that the new
+    settings may have broken from one that was down before.
+    """
+    observed = context.observed
+    nodes = {name: each["metadata"]["annotations"][names.ANNOTATION_NODE] for name, each in desired.items()}
+    live = {name: found for name in desired if (found := observed.get("StatefulSet", name))}
+    restarted = {
+        name: since
+        for name, each in live.items()
+        if (since := (each["metadata"].get("annotations") or {}).get(names.ANNOTATION_RESTARTED))
+        and name not in retired
+        and not _has_recovered(context, name)
+    }
+    running = {name for name in live if _is_running(context, name)}
+    # Other nodes could not start a new pod. They get their turn when they are back.
+    usable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
+    outdated = sorted(
+        name for name in running if nodes[name] in usable and template_hash(live[name]) != template_hash(desired[name])
+    )
+    starting = sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT)
+    failed = {nodes[name] for name in restarted} & usable
+    if starting:
+        blocker = f"{starting[0]} must be ready first"
+    elif len(failed) >= MAX_FAILED_NODES or (failed and len({nodes[name] for name in running} - failed) <= 1):
+        blocker = (
+            f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the change, "
+            "repair them, or cordon those nodes to go on without them"
+        )
+    # A chunkserver that has not recovered gets newer settings at once, because they may be the fix.
+    due = {name for name in outdated if name in restarted}
+    if not due and not blocker:
+        due = {name for name in outdated if nodes[name] == nodes[outdated[0]]}
+    restarted |= dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
+    if outdated or starting:
+        plan.updating = True
+        left = f"{len({*outdated, *starting})} local chunkserver(s) to restart with new settings"
+        plan.wait_for(f"{left}: {blocker}" if blocker else left)
+    for name, manifest in desired.items():
+        manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
+        # Only the actions are shared, so that the cluster does not wait for a chunkserver that is down.
+        plan_rollout(
+            Plan(actions=plan.actions),
+            "local chunkserver",
+            [manifest],
+            context.workload,
+            gate="" if name in due else "another node comes first",
+            pods=observed.pods_of,
+            unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
+            serving=running,
+        )
+
+
+def _is_running(context: PlanContext, name: str) -> bool:
+    return any(is_up(pod) or containers_ready(pod) for pod in context.observed.pods_of(name))
+
+
+def _has_recovered(context: PlanContext, name: str) -> bool:
+    """Return whether a restarted chunkserver has been ready for a while, and serves all its copysets."""
+    observed = context.observed
+    workload, view = observed.get("StatefulSet", name), observed.view_of(name)
+    if workload is None or not is_rolled_out(workload) or view is None or not view.serving:
+        return False
+    times = filter(None, map(ready_since, observed.pods_of(name)))
+    is_stable = any(context.now - since >= replica_server.CATCH_UP_DELAY for since in times)
+    return is_stable and observed.mds.is_otherwise_healthy(view.pool)
+
+
+def _plan_retries(context: PlanContext, plan: Plan, abandoned: Sequence[Slot]) -> None:
+    """Recreate the crashing pods of abandoned disks. The kubelet would take up to five minutes to try a new disk."""
+    for pod in (pod for slot in abandoned for pod in context.observed.pods_of(slot.name)):
+        metadata, status = pod["metadata"], pod.get("status") or {}
+        if not metadata.get("deletionTimestamp") and any(
+            each.get("restartCount", 0) >= _SLOW_RESTARTS
+            and each.get("state", {}).get("waiting", {}).get("reason") == "CrashLoopBackOff"
+            for key in ("initContainerStatuses", "containerStatuses")
+            for each in status.get(key) or ()
+        ):
+            why = "its abandoned disk may have been replaced"
+            plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
+
+
+def _plan_creation(context: PlanContext, plan: Plan, slots: Sequence[Slot]) -> None:
+    """Create each missing pool that has a working disk. The MDS extends the pool to disks that register later."""
+    mds = context.observed.mds
+    # `status.poolCreated`, which protects the cluster's data, follows the default pool. No other may precede it.
+    if mds.pool(DEFAULT_POOL) is None:
+        return
+    working = {view.pool for view in mds.chunkservers if not view.is_unavailable and not view.draining}
+    missing = [pool for pool in chunkserver.local_pools_of(slots) if pool.name in working and not mds.pool(pool.name)]
+    plan.actions += missing[:MAX_CREATIONS]
+
+
+def _report(context: PlanContext, plan: Plan, slots: Sequence[Slot], identities: Mapping[str, DaemonIds]) -> None:
+    """Set the condition of the local pools, and wait for new disks but not for lost ones."""
+    observed = context.observed
+    if not observed.mds.known:
+        plan.conditions.append(ConditionUpdate(CONDITION, None, "NoMds", observed.mds.error))
+        return
+    problems: dict[str, str] = {}
+    for slot in slots:
+        identity = identities.get(slot.name, DaemonIds())
+        if problem := _find_problem(context, slot, identity):
+            problems.setdefault(slot.disk.pool, f"{slot.disk.path} on {slot.node}: {problem}")
+            if not identity.id and context.now - replica_server.first_started(context, [slot]) < START_TIMEOUT:
+                plan.wait_for("the chunkservers of new local disks to start")
+    total = len({slot.disk.pool for slot in slots})
+    text = f"{total - len(problems)}/{total} local pools ready"
+    if problems:
+        text += f" ({'; '.join(list(problems.values())[:MAX_REASONS_SHOWN])})"
+    plan.conditions.append(ConditionUpdate(CONDITION, not problems, "NotReady" if problems else "AllReady", text))
+
+
+def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
+    """Return why a local disk or its pool does not serve, or "" if both do."""
+    observed, name = context.observed, slot.disk.pool
+    pool = observed.mds.pool(name)
+    if identity.id in observed.mds.retired and observed.view_of(slot.name) is None:
+        return "the disk is retired. Replace it, empty it, or remove it from spec"
+    if not _is_running(context, slot.name):
+        return next(filter(None, map(pod_failure, observed.pods_of(slot.name))), "the chunkserver is not ready")
+    if pool is None:
+        return f"pool {name} is being created"
+    if pool.copysets_healthy == pool.copysets:
+        return ""
+    if identity.replaces:
+        return f"the data is on the previous disk. Put that back, or give up its volumes: curve pool abandon {name}"
+    return f"{pool.copysets_healthy} of {pool.copysets} copysets of pool {name} are healthy"
