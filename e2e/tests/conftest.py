@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Iterator
 
 import pytest
+import yaml
 
+from e2e.databases.servers import Postgres
 from e2e.smoke.install import REQUIRED_DISK_SPACE, Installation
 from e2e.smoke.workload import Workload
 from e2e.testcluster.cluster import KubeCluster
+from e2e.testcluster.images import catalog, gobuild, oci
+from e2e.testcluster.paths import REPOSITORY
 from e2e.testcluster.progress import Progress
 from e2e.tests.local_pool import LocalPool
 
@@ -54,3 +59,34 @@ def local_pool(box: KubeCluster, installation: Installation) -> Iterator[LocalPo
         Workload(box).delete("volumesnapshots", "--all", "--wait=false")
         Workload(box).remove_all()
         pool.remove()
+
+
+@pytest.fixture(scope="class")
+def cloudnative_pg(box: KubeCluster, installation: Installation) -> Iterator[None]:
+    """Build CloudNativePG from its source, and install it with the manifest of its release."""
+    program, builder = gobuild.CLOUDNATIVE_PG, gobuild.GoBuilder(box.paths, Progress())
+    builder.ensure([program])
+    version = gobuild.version_of(program).removeprefix("v")
+    paths = ("manager", f"operator/manager_{oci.ARCHITECTURES[platform.machine()]}")
+    reference = f"localhost/cloudnative-pg:{version}"
+    image = catalog.GoImage(program.name, tuple((path, program.name) for path in paths), reference=reference)
+    (archive,) = catalog.go_archives(box.paths, Progress(), [image])
+    box.load_image(archive.path)
+    box.provide_images(Postgres.image)
+
+    text = (builder.source_directory(program) / "releases" / f"cnpg-{version}.yaml").read_text()
+    objects = list(yaml.load_all(text.replace("ghcr.io/cloudnative-pg/", "localhost/"), yaml.CSafeLoader))
+    (deployment,) = [each for each in objects if each["kind"] == "Deployment"]
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    # With its CPU limit and its probes, the operator would not start on a slow machine.
+    container.update(imagePullPolicy="Never", resources={})
+    del container["startupProbe"], container["livenessProbe"]
+    box.apply(*objects)
+    try:
+        example = REPOSITORY / "examples/cloudnative-pg/cluster.yaml"
+        box.wait("webhook answers", lambda: box.kubectl("create", "--dry-run=server", "-f", example), 300, every=3)
+        yield
+    finally:
+        Workload(box).delete("clusters.postgresql.cnpg.io,backups.postgresql.cnpg.io,volumesnapshots", "--all")
+        Workload(box).delete("pods", "--all", "--grace-period=1")
+        box.kubectl("delete", "-f", "-", stdin=text, timeout=300)

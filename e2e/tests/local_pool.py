@@ -40,18 +40,17 @@ class LocalPool:
         box.wait("Curve healthy", installation.healthy, HEALTHY_TIMEOUT, 2, extend=True)
 
     def remove(self) -> None:
-        """Delete the pool, which must have no PVCs or snapshots, and erase its directories."""
+        """Delete the pool, which must have no PVCs or snapshots, and erase its directories. Safe to repeat."""
         box, installation = self._box, self._installation
         storage = installation.values["cluster"]["spec"]["storage"]
-        del storage["pools"]
+        if storage.pop("pools", None) is None:
+            return
         for node in storage["nodes"]:
             node["directories"].remove(_DISK)
         installation.change_drivers()
         self._await_controller()
 
         def is_deleted() -> bool:
-            for name in filter(is_local_pool, (each["name"] for each in self.query("pool", "list"))):
-                self.curve("pool", "delete", name)
             return not self.disks() and _DISK["path"] not in json.dumps(faults.pods(box, "chunkserver"))
 
         box.wait("local pool deleted", is_deleted, 2 * HEALTHY_TIMEOUT, 5)

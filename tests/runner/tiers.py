@@ -52,7 +52,8 @@ _PLATFORM_TESTS = {
     "dockerfile": "e2e/tests/test_dockerfile.py",
     "kernel": "e2e/tests/test_debian_kernel.py",
 }
-_IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, *_BACKUP_TESTS, *_PLATFORM_TESTS.values())
+_LOCAL_TEST = "e2e/tests/test_local_volumes.py"
+_IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, _LOCAL_TEST, *_BACKUP_TESTS, *_PLATFORM_TESTS.values())
 
 
 def _without(*files: str) -> tuple[str, ...]:
@@ -106,7 +107,10 @@ PARTS: dict[str, tuple[Stage, ...]] = {
     "files": (FILES,),
     "kubernetes": (replace(KUBERNETES, arguments=("e2e/tests", *_without(*_IN_OTHER_PARTS))),),
     "lifecycle": (Stage("lifecycle", _LIFECYCLE_TESTS, retry_timeouts=True),),
-    "databases": (Stage("databases", _DATABASE_TESTS, retry_timeouts=True),),
+    "databases": (
+        Stage("databases", _DATABASE_TESTS, retry_timeouts=True),
+        Stage("local-volumes", (_LOCAL_TEST,), retry_timeouts=True),
+    ),
     "backups": (
         Stage("backups", (_RESTORE_TEST,), retry_timeouts=True),
         # Its first run compiles Velero.
