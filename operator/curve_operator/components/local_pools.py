@@ -99,9 +99,10 @@ def _plan_rollout(
     )
     starting = sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT)
     failed = {nodes[name] for name in restarted} & usable
+    working = ({nodes[name] for name in running} & usable) - failed
     if starting:
         blocker = f"{starting[0]} must be ready first"
-    elif len(failed) >= MAX_FAILED_NODES or (failed and len({nodes[name] for name in running} - failed) <= 1):
+    elif len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
         blocker = (
             f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the change, "
             "repair them, or cordon those nodes to go on without them"
@@ -195,7 +196,7 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
     observed, name = context.observed, slot.disk.pool
     pool = observed.mds.pool(name)
     if identity.id in observed.mds.retired and observed.view_of(slot.name) is None:
-        return "the disk is retired. Replace it, empty it, or remove it from spec"
+        return "the disk is retired. Replace or empty it, or remove it from spec"
     if not _is_running(context, slot.name):
         return next(filter(None, map(pod_failure, observed.pods_of(slot.name))), "the chunkserver is not ready")
     if pool is None:

@@ -266,6 +266,9 @@ async def test_second_pool_keeps_its_data_apart_and_comes_and_goes_without_touch
         return {pool for pool, block in blocks.items() if any(block in each for each in contents)}
 
     await site.over_provision()
+    # By default a volume of one segment would be on one disk, and the removed disk might have nothing to move.
+    striped = {"spec": {"mds": {"config": {"copysets_per_segment": "4"}}}}
+    await site.kube.patch(names.API, names.KIND, "files", site.namespace, striped)
     (ssd,) = (await site.until(names.KIND, "files", partial(is_settled, 1, 2)))["disks"]
     cluster = await site.cluster()
     mds = cluster.mds
@@ -330,7 +333,22 @@ WITH_LOCAL_DISKS = {
 }
 
 
+@pytest.fixture
+def first_node_ready(kubernetes: ControlPlane) -> Iterator[None]:
+    """Report the node n0 as ready, which no kubelet does here."""
+
+    def set_conditions(*conditions: Any) -> None:
+        patch = json.dumps({"status": {"conditions": conditions}})
+        done = kubernetes.kubectl("patch", "node/n0", "--subresource=status", "--type=merge", f"--patch={patch}")
+        assert done.returncode == 0, done.stderr
+
+    set_conditions({"type": "Ready", "status": "True"})
+    yield
+    set_conditions()
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("first_node_ready")
 @pytest.mark.parametrize("site", [WITH_LOCAL_DISKS], indirect=True, ids=["local-disks"])
 async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_abandoned(
     site: FilesystemHarness, kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
