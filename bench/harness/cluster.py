@@ -145,10 +145,13 @@ class BenchmarkCluster:
             raise RuntimeError(f"curve {' '.join(arguments)}: {done.stderr.strip()}")
         return done.stdout.strip()
 
-    def attach(self, target: str, gibibytes: int, path: str | None = None, *, encrypted: bool = False) -> str:
+    def attach(
+        self, target: str, gibibytes: int, path: str | None = None, *, encrypted: bool = False, pool: str = ""
+    ) -> str:
         """Create and attach a volume, and return its loop device (target "fuse") or NBD socket (target "nbd")."""
         path = path or f"/bench-{target}"
-        self.curve("volume", "create", path, "--size", f"{gibibytes}Gi", *(("--encrypted",) if encrypted else ()))
+        options = (["--encrypted"] if encrypted else []) + (["--pool", pool] if pool else [])
+        self.curve("volume", "create", path, "--size", f"{gibibytes}Gi", *options)
         return self.curve("volume", "attach", path, *(("--nbd",) if target == "nbd" else ()))
 
     def remove(self, target: str, path: str | None = None) -> None:
@@ -187,6 +190,7 @@ def benchmark_cluster(
     backup_store: str | None = None,
     encryption_keys: Path | None = None,
     metaservers: int = 0,
+    local_pools: tuple[str, ...] = (),
     log_size: int = LOG_SIZE,
     tls: bool = True,
     environment: Mapping[str, str] | None = None,
@@ -208,6 +212,7 @@ def benchmark_cluster(
         encryption_keys=encryption_keys,
         files=metaservers > 0,
         metaservers=metaservers,
+        local_pools=local_pools,
     )
     try:
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))

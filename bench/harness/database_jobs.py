@@ -45,22 +45,26 @@ Round = dict[str, float]
 
 def create_templates(templates: Path) -> None:
     """Create both databases in a new directory, so that every system starts with a copy of the same files."""
-    data = templates / "pgbench"
+    # With fewer branches than clients, the clients would mostly wait for each other's locks.
+    create_pgbench_database(templates / "pgbench", scale=max(CLIENTS))
+    MariaDb(templates / "scratch", *_MARIADB, *_MARIADB_SIZES).create(templates / "MariaDB")
+
+
+def create_pgbench_database(data: Path, *, scale: int) -> None:
+    """Create a PostgreSQL data directory with the tables of pgbench."""
     data.mkdir(parents=True)
     shutil.chown(data, "postgres")
     initdb = [str(program("initdb")), "--no-sync", "--data-checksums", "--auth=trust", "--no-locale", str(data)]
     command([*AS_POSTGRES, *initdb], timeout=_TIMEOUT)
     with postgres_server(data) as client:
-        # With fewer branches than clients, the clients would mostly wait for each other's locks.
-        client("pgbench", "--initialize", f"--scale={max(CLIENTS)}", "--quiet")
+        client("pgbench", "--initialize", f"--scale={scale}", "--quiet")
         client("psql", "--command=CREATE EXTENSION pg_prewarm")
-    MariaDb(templates / "scratch", *_MARIADB, *_MARIADB_SIZES).create(templates / "MariaDB")
 
 
 def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: LogFunction) -> dict[str, list[Round]]:
     """Copy the databases to `place`, and return the rounds of each job."""
     results: dict[str, list[Round]] = {}
-    for name, start in (("pgbench", _pgbench), ("MariaDB", _mariadb_commits)):
+    for name, start in (("pgbench", pgbench), ("MariaDB", _mariadb_commits)):
         # Holes in a log would make each commit allocate space.
         command(["cp", "-rp", "--sparse=never", "--reflink=never", str(templates / name), str(place)], timeout=_TIMEOUT)
         # This also writes back what GlusterFS has left in the host's page cache.
@@ -105,7 +109,9 @@ def postgres_server(data: Path) -> Iterator[Callable[..., str]]:
 
 
 @contextmanager
-def _pgbench(data: Path) -> Iterator[Job]:
+def pgbench(data: Path) -> Iterator[Job]:
+    """Run a server with a warm cache, and yield the job that runs pgbench against it."""
+
     def run(clients: int, seconds: int) -> float:
         printed = client("pgbench", "--no-vacuum", "--protocol=prepared", f"--client={clients}", f"--time={seconds}")
         return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
