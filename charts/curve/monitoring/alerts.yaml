@@ -53,7 +53,7 @@ groups:
       runbook_url: docs/troubleshooting/runbooks.md#curveunrepairableblocks
   - alert: CurveVolumeStalled
     expr: max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition="stalled"})
-      == 1
+      == 1 unless on (curve_cluster, path) curve_volume_local_fault
     for: 2m
     labels:
       severity: critical
@@ -62,9 +62,10 @@ groups:
         $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvevolumestalled
   - alert: CurveVolumeIOErrors
-    expr: sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (increase(curve_volume_errors_total[10m]))
-      > 0 or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition=~"failed|broken"})
-      == 1
+    expr: sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (increase(curve_volume_errors_total[10m])
+      unless on (curve_cluster, path) max_over_time(curve_volume_local_fault[1h])) > 0 or max by (curve_cluster,
+      namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition=~"failed|broken"}
+      unless on (curve_cluster, path) max_over_time(curve_volume_local_fault[1h])) == 1
     for: 1m
     labels:
       severity: critical
@@ -90,9 +91,26 @@ groups:
     annotations:
       summary: Store {{ $labels.store }} of file system {{ $labels.filesystem }} is unavailable.
       runbook_url: docs/troubleshooting/runbooks.md#curveobjectstoreunavailable
+  - alert: CurveLocalVolumesUnavailable
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="local_volumes_unavailable"})
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A local disk is down or full.
+      runbook_url: docs/troubleshooting/runbooks.md#curvelocalvolumesunavailable
+  - alert: CurveLocalVolumesDamaged
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A volume with one replica has corrupt blocks.
+      runbook_url: docs/troubleshooting/runbooks.md#curvelocalvolumesdamaged
   - alert: CurveRedundancyReduced
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"copyset_degraded|replica_lost|replica_behind|replica_halted|zone_shared"})
-      or count by (curve_cluster) (max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0)
+      or count by (curve_cluster) (max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0 unless
+      curve_disk_scatter_width == 0)
     for: 15m
     labels:
       severity: warning

@@ -26,7 +26,6 @@ from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
-LOCAL_UNAVAILABLE, VOLUMES_DAMAGED = "local_volumes_unavailable", "volumes_damaged"
 NEARLY_FULL = threshold("pool_nearly_full", "percent") / 100
 """The fraction of a pool's raw capacity from which it is reported as nearly full."""
 MAX_LISTED = 5
@@ -263,7 +262,9 @@ def _check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -
     def report(pool: PoolRecord, affected: list[EntryRecord], cause: str, todo: str) -> HealthReason:
         effect = f"I/O waits on {_name_volumes(context, affected)}" if affected else "No volume is affected"
         message = f"in the local pool {pool.name}, {cause}. {effect}. {todo}"
-        return HealthReason(LOCAL_UNAVAILABLE, message, pool_id=pool.id, volume_ids=tuple(e.id for e in affected))
+        return HealthReason(
+            "local_volumes_unavailable", message, pool_id=pool.id, volume_ids=tuple(e.id for e in affected)
+        )
 
     def stored_in(pool: PoolRecord, keys: set[CopysetKey]) -> list[EntryRecord]:
         is_all = keys.issuperset(tables.pool_copysets.get(pool.id, ()))
@@ -324,9 +325,9 @@ def _check_bad_blocks(context: MdsContext, disks: list[ChunkServerRecord]) -> It
         state, entries = context.monitor.servers.get(record.id), context.tables.entries
         if state is not None and (volumes := [entries[i] for i in state.beat.damaged_volumes if i in entries]):
             yield HealthReason(
-                VOLUMES_DAMAGED,
+                "volumes_damaged",
                 f"{describe_server(record)} has corrupt blocks of {_name_volumes(context, volumes)}, and there is no "
-                f"other replica. {remedy(VOLUMES_DAMAGED)}",
+                f"other replica. {remedy('volumes_damaged')}",
                 chunkserver_id=record.id,
                 pool_id=_local_pool_id(context, record.id),
                 volume_ids=tuple(each.id for each in volumes),

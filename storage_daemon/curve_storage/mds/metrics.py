@@ -195,7 +195,7 @@ def _sample_health(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sampl
         yield _HEALTH.sample(state == health.overall_health(reasons), state)
     for code, critical in sorted({(reason.code, reason.critical) for reason in reasons}):
         yield _REASON.sample(1, code, "critical" if critical else "warning")
-    faults = (reason for reason in reasons if reason.code in (health.LOCAL_UNAVAILABLE, health.VOLUMES_DAMAGED))
+    faults = (reason for reason in reasons if reason.code in ("local_volumes_unavailable", "volumes_damaged"))
     for volume in sorted({volume for reason in faults for volume in reason.volume_ids}):
         entry = context.tables.entries[volume]
         yield _VOLUME_LOCAL_FAULT.sample(1, volume, context.tables.path(entry), *claims.claim_of(entry.labels))

@@ -24,6 +24,7 @@ from curve_storage.consensus.config import MAX_APPLY_ENTRIES, ConsensusConfig, L
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.feature_level import FeatureLevel
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.replica_server.config import DaemonConfig
@@ -219,7 +220,7 @@ class ReplicaDaemon:
         assert self.host is not None
         self.heartbeat = HeartbeatSender(
             self.mds, self.identity, self.address, self.host, copysets, store, self.address_book, self.mark,
-            self.cluster_clock,
+            self.cluster_clock, is_local=is_local_pool(self.config.pool),
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached

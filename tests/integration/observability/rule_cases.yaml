@@ -38,8 +38,12 @@ CurveUnrepairableBlocks:
   - curve_chunkserver_blocks_unrepairable_total: 3 3 0 0
 CurveVolumeStalled:
   firing:
+  - curve_volume_condition{condition="stalled",path="/replicated"}: 1
+    curve_volume_local_fault{path="/local"}: 1
   - curve_volume_condition{condition="stalled"}: 1
   quiet:
+  - curve_volume_condition{condition="stalled",path="/local"}: 1
+    curve_volume_local_fault{path="/local"}: 1
   - curve_volume_condition{condition="stalled"}: 1 1 0
 CurveVolumeIOErrors:
   firing:
@@ -49,6 +53,19 @@ CurveVolumeIOErrors:
   quiet:
   - curve_volume_errors_total: 5
     curve_volume_condition{condition="failed"}: 0
+  # The pool is abandoned after five minutes, and the pod is deleted ten minutes later.
+  - curve_volume_errors_total{path="/local"}: 0x5 1x10 stale
+    curve_volume_local_fault{path="/local"}: 1x5 stale
+CurveLocalVolumesUnavailable:
+  firing:
+  - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1 1 1 stale
+CurveLocalVolumesDamaged:
+  firing:
+  - curve_cluster_health_reason{reason="volumes_damaged"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1
 CurveMountStalled:
   firing:
   - curve_fs_mount_condition{condition="stalled"}: 1
@@ -71,6 +88,9 @@ CurveRedundancyReduced:
   quiet:
   - curve_disk_up: 0
     curve_disk_copysets: 0
+  - curve_disk_up: 0
+    curve_disk_copysets: 4
+    curve_disk_scatter_width: 0
   - &long-rollout
     curve_disk_up{disk="1"}: 0x3 1x3 0x3 1x3 0x3 1x3
     curve_disk_up{disk="2"}: 1x3 0x3 1x3 0x3 1x3 0x3 1

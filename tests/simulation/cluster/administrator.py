@@ -78,8 +78,10 @@ class Administrator(ClientMachine):
 
     # ---- Data
 
-    async def create(self, path: str, contents: str) -> None:
-        request = mds_pb2.CreateVolumeRequest(path=path, size=2 * GiB, encrypted=bool(self.world.master_keys))
+    async def create(self, path: str, contents: str, pool: str = "") -> None:
+        request = mds_pb2.CreateVolumeRequest(
+            path=path, size=2 * GiB, pool=pool, encrypted=bool(self.world.master_keys)
+        )
         await self.call(self.mds.namespace.CreateVolume, request)
         await self.write(path, contents)
 

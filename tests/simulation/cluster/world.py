@@ -259,7 +259,7 @@ class MdsMachine:
 class StorageMachine:
     """A chunkserver and its disk."""
 
-    def __init__(self, world: World, number: int, prefix: str = "cs") -> None:
+    def __init__(self, world: World, number: int, prefix: str = "cs", **settings: str) -> None:
         self.world = world
         self.process = process = Process(world, f"{prefix}{number}", self._boot)
         self.disk = Disk(process)
@@ -284,6 +284,7 @@ class StorageMachine:
             "full_report_every": 5,
             "open_chunks": 16,
             "trash_retention": 3.0,
+            **settings,
         }
         files = world.pool_files + 1 + random.Random(world.seed + number).choice(world.spare_files)
         self.disk.capacity = files * FILE_SIZE + self._log_size + 4 * MiB

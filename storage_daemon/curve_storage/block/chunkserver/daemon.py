@@ -121,7 +121,9 @@ class ChunkServer:
         await daemon.replay(self.copysets)
         self.service.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
-        store = ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock)
+        store = ChunkStore(
+            self.copysets, self.pool, self.disk, self.statistics, daemon.clock, self.repairer.damaged_volumes
+        )
         heartbeat = daemon.start_heartbeats(self.copysets, store)
         heartbeat.replica_size = store.replica_size
         heartbeat.on_reply = lambda reply: self.service.space.block(reply.blocked_volumes, reply.nearly_full_disks)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
@@ -16,13 +18,20 @@ class ChunkStore:
     """The chunkserver's implementation of `replica_server.store.Store`. `clock` is the machine's local clock."""
 
     def __init__(
-        self, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, statistics: IoStatistics, clock: Clock
+        self,
+        copysets: BlockCopysets,
+        pool: ChunkPool,
+        disk: DiskMonitor,
+        statistics: IoStatistics,
+        clock: Clock,
+        damaged_volumes: Callable[[], set[int]] = set,
     ) -> None:
         self._copysets = copysets
         self._pool = pool
         self._disk = disk
         self._statistics = statistics
         self._clock = clock
+        self._damaged_volumes = damaged_volumes
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()
@@ -38,17 +47,8 @@ class ChunkStore:
             write_iops=rates.write_iops,
             read_bps=rates.read_bps,
             write_bps=rates.write_bps,
-            damaged_volumes=self._find_damaged_volumes(),
+            damaged_volumes=tuple(sorted(self._damaged_volumes())),
         )
-
-    def _find_damaged_volumes(self) -> tuple[int, ...]:
-        """Return the volumes that have known bad blocks in a copyset without another replica."""
-        by_group, volumes = self._copysets.by_group, set[int]()
-        alone = {group for group, copyset in by_group.items() if len(copyset.membership.voters) == 1}
-        for group in alone and alone & self._copysets.groups_with_bad_blocks():
-            owners = by_group[group].allocations.volumes
-            volumes.update(owners[chunk] for chunk in by_group[group].chunks.with_bad_blocks() if chunk in owners)
-        return tuple(sorted(volumes))
 
     def replica_size(self, group: int) -> int | None:
         """Return the bytes of a replica's chunks and layers, or None if it is not in service."""

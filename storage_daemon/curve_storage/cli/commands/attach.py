@@ -134,6 +134,9 @@ async def _release(client: MdsClient, volume_id: int, node: str) -> None:
         await client.namespace.ReleaseVolume(
             mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), node=node)
         )
+    except NotFound:
+        # The volume no longer exists, for example because its pool was abandoned.
+        return
     except CurveError as error:
         print(f"warning: failed to release the volume; it remains attached to node {node}: {error}", file=sys.stderr)
 

@@ -8,13 +8,14 @@ from typing import Any
 import grpc.aio
 
 from curve_storage import __version__
-from curve_storage.mds import copyset_survey, health, pool_abandonment
+from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
+from curve_storage.mds.topology import pool_abandonment
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.pool_names import is_local_pool

@@ -38,6 +38,8 @@ from curve_storage.wire.messages import group_id
 _Order = mds_pb2.CopysetOrder
 HUNG_WRITE_SECONDS = 600.0
 """Seconds after which a hung write marks the disk as failed. The MDS waits as long for missing heartbeats."""
+LOCAL_HUNG_WRITE_SECONDS = 30.0
+"""The same for a disk of a local pool, whose volumes wait meanwhile. The report ends when the write returns."""
 
 log = logs.get("heartbeat")
 
@@ -60,6 +62,7 @@ class HeartbeatSender:
         interval: float,
         full_every: int,
         level: FeatureLevel | None = None,
+        is_local: bool = False,
     ) -> None:
         """Create the heartbeat sender, which updates the feature `level` and the `clock` from the MDS's replies."""
         self._mds = mds
@@ -83,6 +86,7 @@ class HeartbeatSender:
         """Detects hung writes. The daemon replaces it with the Raft host's, which also covers the write-ahead log."""
         self.failure = mds_pb2.DiskFailure()
         """The most recent failure of this disk, as recorded by an earlier process."""
+        self._is_local = is_local
         self._interval = interval
         self._full_every = full_every
         self._max_quiet_seconds = 0.0
@@ -200,8 +204,9 @@ class HeartbeatSender:
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         changed_reports += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
-        if self.disk_watchdog.longest_wait_seconds(now) >= HUNG_WRITE_SECONDS:
-            hangs = f"a write has not returned for more than {HUNG_WRITE_SECONDS:g} s"
+        limit = LOCAL_HUNG_WRITE_SECONDS if self._is_local else HUNG_WRITE_SECONDS
+        if self.disk_watchdog.longest_wait_seconds(now) >= limit:
+            hangs = f"a write has not returned for more than {limit:g} s"
             usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
         request = mds_pb2.HeartbeatRequest(
             chunkserver_id=self._identity.chunkserver_id,

@@ -11,6 +11,7 @@ import pytest
 
 from curve_storage.block.chunkserver.config import ScrubConfig
 from curve_storage.block.chunkserver.integrity import scrub
+from curve_storage.block.chunkserver.integrity.repair import Repairer
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership
 from curve_storage.errors import Unavailable
@@ -46,7 +47,7 @@ async def rounds(copysets: dict[int, Any], count: int, after: Callable[[scrub.Sc
 
     scrubber = scrub.Scrubber(
         SimpleNamespace(by_group=copysets, groups_with_bad_blocks=set),  # type: ignore[arg-type]
-        SimpleNamespace(),  # type: ignore[arg-type]
+        Repairer(1, None),  # type: ignore[arg-type]
         SimpleNamespace(),  # type: ignore[arg-type]
         ScrubConfig(interval=1e9),
         ManualClock(),
@@ -108,7 +109,7 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
 
     scrubber = scrub.Scrubber(
         disk.copysets,
-        SimpleNamespace(),  # type: ignore[arg-type]
+        Repairer(1, None),  # type: ignore[arg-type]
         disk.monitor,
         ScrubConfig(interval=1000.0),
         clock,

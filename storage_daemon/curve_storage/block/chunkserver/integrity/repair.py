@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
@@ -31,7 +32,9 @@ _RETRY_DELAY = 0.25
 log = logs.get("repair")
 _encode = msgspec.msgpack.Encoder().encode
 _repaired = metrics.counter("curve_chunkserver_blocks_repaired", "Bad blocks replaced from another replica")
-_lost = metrics.counter("curve_chunkserver_blocks_unrepairable", "Bad blocks for which no replica had a good copy")
+_lost = metrics.counter(
+    "curve_chunkserver_blocks_unrepairable", "Bad blocks for which none of several replicas had a good copy"
+)
 
 
 class FetchRequest(msgspec.Struct):
@@ -54,6 +57,14 @@ class FetchRequest(msgspec.Struct):
     applied: int = 0
     deferred: bool = False
     durable: bool = False
+
+
+@dataclass(slots=True)
+class DamagedChunk:
+    """A chunk that cannot be repaired. `is_confirmed` is false while the scrub checks whether it is still bad."""
+
+    volume: int
+    is_confirmed: bool = True
 
 
 class BlockFetcher(Protocol):
@@ -91,11 +102,17 @@ class Repairer:
         self._replicas = replicas
         self._sleep = sleep
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
+        self.unrepairable: dict[int, dict[int, DamagedChunk]] = {}
+        """For each Raft group without another member, the chunks with bad blocks. The scrub removes healed ones."""
         self._failure_rank: dict[int, int] = {}
         """Orders the other members by when a fetch from them last failed.
 
         Those that failed recently are tried last, as a timeout costs seconds.
         """
+
+    def damaged_volumes(self) -> set[int]:
+        """Return the IDs of the volumes that have bad blocks in a copyset without another member."""
+        return {each.volume for chunks in self.unrepairable.values() for each in chunks.values()}
 
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True) -> None:
         """Replace corrupt or absent blocks of a local chunk with verified copies from other replicas.
@@ -246,7 +263,11 @@ class Repairer:
                 where=where,
                 todo="Bring the copyset's other chunkservers back",
             )
-        _lost.inc(count)
+        # The heartbeats report the damage of a single replica, with the volume.
+        if others:
+            _lost.inc(count)
+        else:
+            self.unrepairable.setdefault(copyset.group, {})[chunk] = DamagedChunk(copyset.chunks.owner(chunk))
         raise Corruption(
             f"{count} block(s) are bad on this replica and no other replica has a good copy "
             f"({detail or 'there is none'})",

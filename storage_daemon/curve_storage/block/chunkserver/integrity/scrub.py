@@ -93,7 +93,7 @@ class Scrubber:
                 if self._config.enabled and self._due(0, [META], slot):
                     self._check_small_files()
                 self._verified_slot[0] = slot
-                suspect = self._copysets.groups_with_bad_blocks()
+                suspect = self._copysets.groups_with_bad_blocks().union(self._repairer.unrepairable)
                 for copyset in list(self._copysets.by_group.values()):
                     if self._is_up_to_date(copyset, slot) and copyset.group not in suspect:
                         continue
@@ -119,6 +119,9 @@ class Scrubber:
         for group in self._verified_slot.keys() - alive:
             del self._verified_slot[group]
         self._unsaved &= alive
+        unrepairable = self._repairer.unrepairable
+        for group in [each for each, chunks in unrepairable.items() if each not in alive or not chunks]:
+            del unrepairable[group]
         now = self._clock.monotonic()
         self._retry_at = {key: at for key, at in self._retry_at.items() if at > now and key[0] in alive}
 
@@ -140,13 +143,18 @@ class Scrubber:
             Unavailable: The replica was removed.
         """
         now = self._clock.monotonic()
-        for chunk_id in [*copyset.chunks.with_bad_blocks(), *sorted(copyset.chunks.missing_chunks)]:
+        damaged = self._repairer.unrepairable.get(copyset.group, {})
+        for chunk_id in [*copyset.chunks.with_bad_blocks(), *damaged, *sorted(copyset.chunks.missing_chunks)]:
             if chunk_id in copyset.chunks.missing_chunks and not copyset.chunks.materialize(chunk_id):
                 # There is no space for the remaining chunks either, and checking is expensive.
                 break
             if now >= self._retry_at.get((copyset.group, chunk_id), 0.0):
                 self._retry_at[copyset.group, chunk_id] = now + _REPAIR_RETRY_SECONDS
+                if chunk_id in damaged:
+                    damaged[chunk_id].is_confirmed = False
                 await self.scrub_chunk(copyset, chunk_id)
+                if chunk_id in damaged and not damaged[chunk_id].is_confirmed:
+                    del damaged[chunk_id]
         slot = self._slot()
         if not self._config.enabled or self._verified_slot.get(copyset.group) == slot:
             return

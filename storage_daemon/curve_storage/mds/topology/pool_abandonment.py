@@ -3,7 +3,7 @@
 1. Mark the pool as abandoned. Nothing new is placed in it, and a repeated request continues even if the disk is back.
 2. Mark each volume as purged and delete its snapshots. Only then delete segments, whose absence would read as zeros.
 3. Retire the chunkservers that are down.
-4. Delete the pool. Its tombstone makes a returning chunkserver delete its replicas; see `topology.pool_deletion`.
+4. Delete the pool. Its tombstone makes a returning chunkserver delete its replicas; see `pool_deletion`.
 """
 
 from __future__ import annotations

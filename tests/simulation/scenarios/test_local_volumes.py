@@ -1,0 +1,338 @@
+"""Test local pools beside a replicated one: lost, returning and damaged disks, and their abandonment."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound
+from curve_storage.mds import health
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.replica_server.heartbeat import sender
+from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
+from tests.simulation.cluster.administrator import Administrator, run_to_end
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.cluster.steady_load import retry_until_ready
+from tests.simulation.cluster.world import StorageMachine, World
+from tests.simulation.runtime.file import File
+from tests.simulation.runtime.patches import simulated
+
+pytestmark = pytest.mark.timeout(600)
+POOL = "local@node"
+LOCAL = pb.VolumeRef(path="/local")
+
+
+class LocalAdministrator(Administrator):
+    """Starts with the volumes /local and /replicated. `machine` has the local disk."""
+
+    async def prepare(self) -> None:
+        self.machine = self.add_local_disk()
+        await super().prepare()
+        await self.create_local_pool()
+        await self.create("/local", "abcd", POOL)
+        await self.create("/replicated", "r...")
+
+    def add_local_disk(self) -> StorageMachine:
+        machine = StorageMachine(self.world, len(self.world.chunkservers) + 1, pool=POOL, server="node")
+        self.world.chunkservers.append(machine)
+        self.start(machine)
+        return machine
+
+    def start(self, machine: StorageMachine) -> None:
+        self.world.scheduler.later(0.01, machine.process.start)
+
+    async def create_local_pool(self) -> None:
+        await retry_until_ready(lambda: self.mds.topology.CreatePool(pb.CreatePoolRequest(name=POOL), timeout=10))
+
+    def reasons(self) -> list[health.HealthReason]:
+        return health.evaluate(self.world.term().context)
+
+    async def until_healthy(self) -> None:
+        await self.until("the cluster is healthy", lambda: not self.reasons())
+
+    async def expect_local_fault(self, text: str) -> None:
+        """Wait for a reason with this text, and check that nothing but the local pool is affected."""
+        await self.until(text, lambda: any(text in each.message for each in self.reasons()))
+        assert {(each.pool_id, each.critical) for each in self.reasons()} == {(self.tables.pool_named(POOL).id, False)}
+        await self.write("/replicated", "s...")
+
+    async def lose_node(self) -> None:
+        self.world.kill(self.machine.process, power=True)
+        await self.expect_local_fault("has sent no heartbeat")
+
+    async def abandon(self, name: str = POOL) -> None:
+        await self.call(self.mds.topology.AbandonPool, pb.AbandonPoolRequest(name=name))
+
+    async def check_pool_can_be_used_again(self) -> None:
+        await self.create_local_pool()
+        await self.create("/local", "x...", POOL)
+        await self.expect({"/local": "x...", "/replicated": "s..."})
+        await self.until_healthy()
+
+    def local_files(self, part: str) -> list[File]:
+        return [file for path, file in self.machine.disk.files(self.machine.disk.root) if part in path]
+
+
+def run(scenario: Callable[[Any], Awaitable[None]], *, encrypted: bool = False) -> None:
+    world = World(5)
+    world.storm, world.min_external_bytes = False, 16 * KiB
+    if encrypted:
+        world.rotate_key()
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    run_to_end(LocalAdministrator(world, scenario), simulated(world))
+
+
+def test_node_that_returns_has_its_data_unless_its_pool_was_abandoned() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.snapshot("/local@s")
+        await admin.clone("/local@s", "/clone")
+        await admin.lose_node()
+        await asyncio.sleep(10)
+        admin.start(admin.machine)
+        await admin.expect({"/local": "abcd", "/clone": "abcd"})
+        await admin.until_healthy()
+        with pytest.raises(FailedPrecondition, match="all its disks work"):
+            await admin.abandon()
+
+        device = await admin.open("/local")
+        await admin.lose_node()
+        write = asyncio.ensure_future(device.write(0, bytes(BLOCK_SIZE)))
+        await admin.abandon()
+        with pytest.raises(Fenced):
+            await asyncio.wait_for(write, 10)
+        assert not admin.reasons()
+        assert not await admin.snapshots()
+        admin.start(admin.machine)
+        await admin.check_pool_can_be_used_again()
+        await admin.check_nothing_leaks()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_backup_of_an_encrypted_volume_is_restored_onto_the_disk_that_replaces_a_destroyed_one() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        service = await BackupService.start(admin)
+        backup = await service.back_up("/local")
+        await admin.write("/local", "efgh")
+        service.store.on_upload = lambda _: admin.world.kill(admin.machine.process, power=True)
+        stuck = await service.start_backup("/local", "stuck")
+        await admin.expect_local_fault("has sent no heartbeat")
+        service.store.on_upload = lambda _: None
+        await service.back_up("/replicated")
+        admin.machine.format()
+        admin.start(admin.machine)
+        await admin.until("the new disk has registered", lambda: len(admin.tables.chunkservers) == 5)
+        await admin.expect_local_fault("I/O waits on /local")
+        await admin.abandon()
+        await admin.check_pool_can_be_used_again()
+        assert (await service.finish(stuck, check=False)).error
+        await service.finish((await service.manager.restore(backup, TargetVolume(path="/back", pool=POOL))).id)
+        await admin.expect({"/back": "abcd"})
+
+    run(scenario, encrypted=True)
+
+
+@pytest.mark.slow
+def test_lost_node_delays_neither_fencing_nor_removal_nor_key_rotation_of_replicated_volumes() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.create("/purged", "a...", POOL)
+        await admin.create("/other", "a...")
+        devices, volumes = [], []
+        for path in ("/local", "/other"):
+            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=path), node="node")
+            volumes.append((await admin.call(admin.mds.namespace.AttachVolume, request)).volume.id)
+            devices.append(await admin.open(path))
+            await devices[-1].write(0, b"a" * BLOCK_SIZE)
+            devices[-1]._session._renewal.cancel()
+        await admin.lose_node()
+        await admin.delete("/purged")
+        admin.world.rotate_key()
+        await asyncio.sleep(7)
+        await admin.mds.admin.FenceNode(pb.FenceNodeRequest(node="node", volumes=volumes), timeout=2)
+        await admin.delete("/replicated")
+        await asyncio.sleep(5)
+        assert [each.original_path for each in admin.tables.trashed()] == ["/purged"]
+        await admin.until("the key is new", lambda: admin.tables.entries[volumes[1]].key_version)
+        await admin.until("the old key is unused", lambda: not admin.tables.entries[volumes[1]].data_key.previous)
+
+        admin.start(admin.machine)
+        await admin.expect({"/local": "abcd"})
+        for device in devices:
+            with pytest.raises(Fenced):
+                await device.write(0, bytes(BLOCK_SIZE))
+
+    run(scenario, encrypted=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_restore_of_the_metadata_continues_when_the_lost_pool_is_abandoned(is_replaced: bool) -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        backup, name = admin.back_up_metadata(), "deleted-2@node" if is_replaced else POOL
+        await admin.lose_node()
+        if is_replaced:
+            await admin.abandon()
+            admin.add_local_disk()
+            await admin.check_pool_can_be_used_again()
+        device = await admin.open("/replicated")
+        restore = asyncio.ensure_future(admin.restore_metadata(backup))
+        await admin.until("it waits", lambda: f"curve pool abandon {name}" in admin.world.term().context.restore_status)
+        await admin.abandon(name)
+        assert await asyncio.wait_for(restore, 30) <= {"pool_found"}
+        await device.write(0, bytes(BLOCK_SIZE))
+        await admin.until_healthy()
+        if is_replaced:
+            await admin.expect({"/local": "x..."})
+        else:
+            with pytest.raises(NotFound):
+                await admin.read("/local")
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_pool_grows_with_a_second_disk_and_a_drain_moves_the_data_there() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        first, second = admin.machine.host.member_id, admin.add_local_disk()
+        await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
+        request = pb.SetChunkServerStateRequest(chunkserver_id=first, admin=pb.ADMIN_STATE_PENDING)
+        await admin.call(admin.mds.topology.SetChunkServerState, request)
+        await admin.write("/local", "e..f")
+        await admin.until("it is retired", lambda: admin.tables.chunkservers[first].admin == pb.ADMIN_STATE_RETIRED)
+        admin.world.kill(admin.machine.process, power=True)
+        assert len(admin.tables.copysets_of[second.host.member_id]) == 8
+        await admin.expect({"/local": "ebcf"})
+        await admin.until_healthy()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_hung_disk_broken_link_wrong_clock_and_full_disk_stay_local(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "LOCAL_HUNG_WRITE_SECONDS", 3.0)
+
+    async def scenario(admin: LocalAdministrator) -> None:
+        process, network, device = admin.machine.process, admin.world.network, await admin.open("/local")
+        others = [each.name for each in (*admin.world.daemons(), admin.process)]
+        links = {link for other in others for link in ((other, process.name), (process.name, other))}
+        faults: dict[str, Callable[[bool], None]] = {
+            "has not returned": process.hang,
+            "has sent no heartbeat": lambda on: network.set_cut(links if on else set()),
+            "the clock of server node": lambda on: setattr(process, "wall_offset", on * 86400),
+        }
+        for text, switch in faults.items():
+            switch(True)
+            write = asyncio.ensure_future(device.write(0, data := text.encode().ljust(BLOCK_SIZE)))
+            await admin.expect_local_fault(text)
+            switch(False)
+            await write
+            assert bytes(await device.read(0, BLOCK_SIZE)) == data
+            await admin.until_healthy()
+
+        offsets = range(0, 45 * CHUNK_SIZE, CHUNK_SIZE)
+        writes = asyncio.gather(*(device.write(offset, b"f" * BLOCK_SIZE) for offset in offsets))
+        await admin.expect_local_fault("is full")
+        admin.world.scheduler.later(0.01, lambda: admin.machine.enlarge(30))
+        await writes
+        assert {bytes(await device.read(offset, BLOCK_SIZE)) for offset in offsets} == {b"f" * BLOCK_SIZE}
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_scrub_reports_the_volume_of_a_bad_block_until_it_is_overwritten() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        for file in admin.local_files("chunk_"):
+            if file.read(DATA_START, 1) == b"a":
+                file.flip(DATA_START, 0)
+        await admin.expect_local_fault("corrupt blocks of /local")
+        with pytest.raises(Corruption):
+            await asyncio.wait_for(admin.read("/local"), 5)
+        await admin.write("/local", "e...")
+        await admin.expect({"/local": "ebcd"})
+        await admin.until_healthy()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["wal", "checkpoint"])
+def test_damaged_replica_is_not_replaced_by_an_empty_one(damage: str) -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.lose_node()
+        for file in admin.local_files("log/" if damage == "wal" else "/meta"):
+            position = file.read(0, file.size).find(b"a" * BLOCK_SIZE) if damage == "wal" else file.size // 2
+            if position >= 0 and (damage == "wal" or file in admin.local_files("copysets/")):
+                file.flip(position, 0)
+        admin.start(admin.machine)
+        admin.add_local_disk()
+        await admin.expect_local_fault("corrupt or missing replica")
+        with pytest.raises((TimeoutError, Corruption)):
+            await asyncio.wait_for(admin.read("/local"), 15)
+        await admin.abandon()
+        await admin.check_pool_can_be_used_again()
+        await admin.check_nothing_leaks()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_iops_limit_applies() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.call(admin.mds.namespace.UpdateVolume, pb.UpdateVolumeRequest(volume=LOCAL, throttle={"iops": 10}))
+        device, began = await admin.open("/local"), admin.world.scheduler.time
+        for _ in range(40):
+            await device.read(0, BLOCK_SIZE)
+        assert admin.world.scheduler.time - began > 2.5
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes() -> None:
+    """The large write goes to unwritten blocks, and so bypasses the WAL. No peer can make up for anything."""
+
+    async def scenario(admin: LocalAdministrator) -> None:
+        machine, device, stored = admin.machine, await admin.open("/local"), dict[int, bytes]()
+        check, left = machine.disk.check, 0
+
+        def lose_power() -> None:
+            admin.world.fell(machine.process, power=True)
+            admin.start(machine)
+
+        def count_operation() -> None:
+            nonlocal left
+            left -= 1
+            if left == 0:
+                machine.process.crash_after = 1
+                admin.world.scheduler.later(0.001, lose_power)
+            check()
+
+        machine.disk.check = count_operation
+        for step in itertools.count(1):
+            left, chunk = step, (2 + step % 3) * CHUNK_SIZE
+            await device.discard(chunk, CHUNK_SIZE)
+            for offset, size in ((0, BLOCK_SIZE), (chunk, BLOCK_SIZE), (chunk + 64 * KiB, 32 * KiB)):
+                stored[offset] = step.to_bytes(4) * (size // 4)
+                await device.write(offset, stored[offset])
+            has_crashed, left = left <= 0, 0
+            for offset, data in stored.items():
+                assert bytes(await device.read(offset, len(data))) == data, f"step {step}, offset {offset}"
+            # Checkpoints and new WAL segments make some rounds longer than others.
+            if not has_crashed:
+                admin.world.kill(machine.process, power=True)
+                admin.start(machine)
+                for offset, data in stored.items():
+                    assert bytes(await device.read(offset, len(data))) == data, f"after step {step}, offset {offset}"
+                if step >= 60:
+                    break
+        await admin.until_healthy()
+
+    run(scenario)
