@@ -41,6 +41,7 @@ PORTABLE = (
     "diagnosis",
     "errors",
     "keyring",
+    "pool_names",
     "programs",
     "system.headroom",
     "system.kernel",
