@@ -31,6 +31,12 @@ from tests.support.guides import Guides
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.usefixtures("local_pool")]
 DATA = "/var/lib/postgresql/data"
+CURVE = f"kubectl exec -n {NAMESPACE} deploy/curve-csi-controller -c driver -- curve "
+
+
+@pytest.fixture
+def guides(box: KubeCluster, tmp_path: Path) -> Guides:
+    return Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path)
 
 
 @pytest.fixture
@@ -63,13 +69,11 @@ def test_adding_the_pool_restarts_no_chunkserver(local_pool: LocalPool) -> None:
 
 
 def test_each_class_writes_only_to_its_own_disks_and_local_data_stays_on_its_node(
-    box: KubeCluster, local_pool: LocalPool, work: Workload, tmp_path: Path
+    box: KubeCluster, local_pool: LocalPool, work: Workload, guides: Guides, tmp_path: Path
 ) -> None:
     example = (REPOSITORY / "examples/local-pvc.yaml").read_text()
     (tmp_path / "local-pvc.yaml").write_text(example.replace("busybox:1.36", catalog.references()["curve-workload"]))
-    in_driver = f"kubectl exec -n {NAMESPACE} deploy/curve-csi-controller -c driver -- curve "
-    guides = Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path)
-    guides.follow("pools", "Local volumes", {"examples/": "", "curve ": in_driver})
+    guides.follow("pools", "Local volumes", {"examples/": "", "curve ": CURVE})
     node = box.get("pod", "scratch")["spec"]["nodeName"]
     assert pool_of(box, "scratch") == local_pool_name(POOL, node)
     box.apply(claim("replicated"), pod("replicated", "replicated", "exec sleep 3600", node=node))
@@ -232,7 +236,7 @@ class TestCloudNativePg:
         assert orders.await_instances() == nodes
 
     def test_lost_disk_blocks_no_drain_and_is_replaced_once_it_is_abandoned(
-        self, box: KubeCluster, installation: Installation, local_pool: LocalPool, orders: Orders
+        self, box: KubeCluster, installation: Installation, local_pool: LocalPool, orders: Orders, guides: Guides
     ) -> None:
         nodes, before = orders.await_instances(), orders.commit()
         lost, other = sorted(nodes.keys() - {orders.primary()})
@@ -258,7 +262,8 @@ class TestCloudNativePg:
             box.wait("the drained node has caught up", is_only_problem, HEALTHY_TIMEOUT, 3, extend=True)
         # Without this, the volume could never be unmounted.
         finally:
-            box.wait("pool abandoned", lambda: local_pool.curve("pool", "abandon", pool, "--yes"), every=5)
+            adapted = {"kubectl curve ": CURVE, "local@node-1": f"{pool} --yes"}
+            guides.follow("pools", "Recover from a lost local disk", adapted)
         abandoned = time.monotonic()
         box.wait("Curve healthy with a new pool", has_recovered, HEALTHY_TIMEOUT, 3)
         seconds = time.monotonic() - abandoned

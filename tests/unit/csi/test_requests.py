@@ -128,11 +128,11 @@ def test_concurrent_operation_is_aborted_with_current_step_in_message() -> None:
 
 
 def test_volume_health_is_reported_in_both_csi_formats() -> None:
-    good = health.volume_condition(mds.StatusReply(health="healthy"))
+    good = health.ClusterHealth(mds.StatusReply(health="healthy")).condition_of(mds.Volume())
     assert not good.abnormal and not health.volume_health("v", good).health_statuses
-    bad = health.volume_condition(
-        mds.StatusReply(health="unavailable", reasons=[mds.Reason(code="x", message="no quorum")])
-    )
+    bad = health.ClusterHealth(
+        mds.StatusReply(health="unavailable", reasons=[mds.Reason(code="x", message="no quorum", critical=True)])
+    ).condition_of(mds.Volume())
     assert bad.abnormal and "no quorum" in bad.message
     entry = health.volume_health("v", bad).health_statuses[0]
     assert entry.status == csi.INACCESSIBLE and entry.reason == "Inaccessible"

@@ -72,7 +72,7 @@ filesystem:
 ---
 filesystem:
   spec:
-    objectServer: {stores: 2, pool: default, allocationUnit: 64Ki}
+    objectServer: {stores: 2, pool: hdd, allocationUnit: 64Ki}
     metadataPartitions: 5
     tiering:
       afterDays: 7
