@@ -34,7 +34,7 @@ class TrimSchedule:
     def observe(self, mounted: list[int], now: float) -> None:
         """Schedule new volumes for their next period, and forget those that have been absent for longest."""
         for volume in sorted(mounted):
-            self._records[volume] = self._records.pop(volume, None) or _Record(self._period(volume, now))
+            self._records[volume] = self._records.pop(volume, _Record(self._period(volume, now)))
         for volume in list(self._records)[: -max(MAX_RECORDS, len(mounted))]:
             del self._records[volume]
 
