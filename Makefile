@@ -68,6 +68,8 @@ tools-packaged: setup ## Install the packaged programs that the tests need: Debi
 
 tools: setup packages ## Install all programs for the tests, and compile those that no package provides
 	python -m e2e.testcluster tools
+	uv venv -q --allow-existing --relocatable --python /usr/bin/python3 "$(CURVE_CACHE)/patroni"
+	uv pip sync -q --compile-bytecode --require-hashes --python "$(CURVE_CACHE)/patroni" requirements.patroni.lock
 
 .PHONY: images
 images: setup ## Build the container images of the test cluster, with the compiled data path

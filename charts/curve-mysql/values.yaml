@@ -10,6 +10,9 @@ imagePullSecrets: []
 # The number of read replicas, in addition to the source.
 replicas: 1
 
+# Never run two servers on one node. Set this for local volumes; the class curve-local implies it.
+separateNodes: false
+
 # Options of mariadbd, as in {innodb-buffer-pool-size: 2G}. A change restarts the servers.
 config: {}
 
@@ -24,6 +27,11 @@ fromSnapshot: {}
 # A Secret with the keys replication-password and app-password.
 # By default the chart generates one. With Argo CD or `helm template`, you must provide it.
 existingSecret: ""
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager creates it. With it, clients must use TLS, and
+  # replication verifies the certificate. A renewal needs no restart.
+  secretName: ""
 
 resources:
   requests: {cpu: 100m, memory: 512Mi}

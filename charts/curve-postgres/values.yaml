@@ -17,6 +17,9 @@ failover:
   ttlSeconds: 20
   loopWaitSeconds: 5  # How often each member checks PostgreSQL and the lock.
   retryTimeoutSeconds: 5  # How long a member retries a request to Kubernetes or PostgreSQL.
+  # A standby takes over when the volume of the primary has completed no write for this long. The value
+  # must be at least 10, or 0 to wait for the volume. A change restarts the members.
+  writeTimeoutSeconds: 25
   # The priorities of members 0, 1 and so on; the default is 1. Among the standbys with the most WAL, the highest
   # priority wins. A member with priority 0 is never promoted. A change restarts the members.
   priorities: []
@@ -35,6 +38,8 @@ readiness:
 # Settings of postgresql.conf.
 parameters:
   max_slot_wal_keep_size: 4GB  # Prevents an absent standby from filling the other members' volumes.
+  shared_preload_libraries: pg_stat_statements  # Without this library, Curve's dashboard shows no statements.
+  pg_stat_statements.track_utility: "off"  # Statements such as ALTER ROLE would be recorded with their passwords.
 
 # The volume of each server. These values cannot be changed later; expand the PVCs instead.
 storage:
@@ -48,15 +53,20 @@ fromSnapshot: {}
 # By default the chart generates one. With Argo CD or `helm template`, you must provide it.
 existingSecret: ""
 
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager creates it. With it, clients must use TLS, and
+  # replication verifies the certificate. A renewal needs no restart.
+  secretName: ""
+
 resources:
   requests: {cpu: 100m, memory: 512Mi}
 nodeSelector: {}
 tolerations: []
 
-# Open Patroni's port, which reveals `parameters`, only to the members. The port of PostgreSQL stays open to all.
+# Open the ports that reveal `parameters` and statements only to the members. The port of PostgreSQL stays open to all.
 networkPolicy:
   enabled: true
-  # The other peers that may use that port, in the format of a NetworkPolicy's `from`: Prometheus and Curve's dashboard.
+  # The other peers that may use them, in the format of a NetworkPolicy's `from`: Prometheus and Curve's dashboard.
   metricsFrom:
   - namespaceSelector:
       matchExpressions:

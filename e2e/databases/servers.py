@@ -108,6 +108,10 @@ class MySql(Database):
         self.write_service = f"{name}-source"
         self.source, self.replica = f"{name}-source-0", f"{name}-replica-0"
 
+    def client_command(self, service: str) -> list[str]:
+        # No certificate names the address of a Service.
+        return [*super().client_command(service), "--skip-ssl-verify-server-cert"]
+
     def insert(self, rows: int) -> str:
         return f"INSERT INTO ledger (number, line, payload) SELECT {{number}}, seq, md5(seq) FROM seq_1_to_{rows}"
 

@@ -57,9 +57,9 @@ FOR_TESTS = {
     "systemd": "systemd-analyze checks the example units",
 }
 FOR_LONG_TESTS = {
-    # Unlike mariadb-server, the core packages contain no service and create no database.
+    # Unlike mariadb-server, the core package contains no service and creates no database.
     "mariadb-server-core": "a database that loses its node while its files are being compacted",
-    "mariadb-client-core": "the client of that database",
+    "mariadb-client": "the client and the dump program of that database",
     "chromium": "the browser for the tests of the dashboard",
     "fonts-inter-variable": "the font of its screenshots",
     "curl": "calls its API in a script of the documentation",

@@ -266,6 +266,16 @@ class TestPostgres:
         assert set(reads) == standbys
         print(f"PostgreSQL: the standbys received {' and '.join(map(str, reads.values()))} of 30 read connections")
 
+    def test_two_standbys_share_the_reads_and_spare_the_primary(self, postgres: Patroni) -> None:
+        # All nodes share this machine's cores, so the test counts the work of each server instead of timing it.
+        read = "SELECT max(payload) FROM ledger"
+        count = f"\\connect postgres\nSELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query = '{read}'"
+        postgres.box.wait("both standbys serve reads", lambda: len(postgres.backends("pg-read")) == 2)
+        postgres.application_sql("pg-read", f"{read};\n\\connect\n" * 100)
+        shares = [int(postgres.sql(standby, count)) for standby in postgres.standbys()]
+        # A fair random choice exceeds this limit in less than one of a million runs.
+        assert sum(shares) == 100 and max(shares) <= 75
+
     def test_switchover_loses_nothing_and_runs_the_hook(self, postgres: Patroni, guides: Guides) -> None:
         former, candidate = postgres.primary(), postgres.standbys()[0]
         with Load(postgres).running() as load:

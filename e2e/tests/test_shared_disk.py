@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from e2e.smoke.faults import container_processes
 from e2e.smoke.install import Installation
-from e2e.smoke.workload import Workload
+from e2e.smoke.workload import DEFAULT, Workload
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.images import catalog, dockerfile
@@ -104,3 +108,12 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     # The former writers can get the last row only through the write Service.
     box.wait("readers up to date", lambda: sql(first, query) == sql(second, query) == expected, 240, every=2)
     print(f"all {COMMITS + 1} acknowledged commits are on the writer and both readers, and the late one is not")
+
+    # Now only the server hangs, and its pod could still renew the Lease.
+    for process in container_processes(box, third, namespace=DEFAULT):
+        if process.name == "postgres":
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGSTOP)
+    assert sql(await_writer_after(third), query) == expected
+    box.wait("hung writer restarted", lambda: "starting as the writer" not in workload.logs(third), every=2)
+    box.wait("hung writer is a reader", lambda: sql(third, "select pg_is_in_recovery()") == "t", 240, every=2)

@@ -43,7 +43,8 @@ _TWO_FILES = ("--numprocesses=2", "--dist=loadfile")
 _MUTATION_TESTS = "tests/simulation/scenarios/test_mutations.py"
 _SEED_TESTS = "tests/simulation/scenarios/test_seeds.py"
 _DATABASE_TESTS = tuple(
-    f"e2e/tests/test_{name}.py" for name in ("databases", "shared_disk", "cloudnative_pg", "encrypted_databases")
+    f"e2e/tests/test_{name}.py"
+    for name in ("databases", "shared_disk", "cloudnative_pg", "encrypted_databases", "local_databases")
 )
 _LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
 _RESTORE_TEST, _VELERO_TEST = _BACKUP_TESTS = ("e2e/tests/test_namespace_restore.py", "e2e/tests/test_velero.py")

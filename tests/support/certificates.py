@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime
 import os
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -37,7 +39,9 @@ class Authority:
             .sign(self._key, hashes.SHA256())
         )
 
-    def issue(self, directory: Path, name: str, trust: Authority | None = None) -> TlsFiles:
+    def issue(
+        self, directory: Path, name: str, trust: Authority | None = None, hosts: Sequence[str] = (SERVER_NAME,)
+    ) -> TlsFiles:
         """Atomically write ca.crt, tls.crt and tls.key to `directory`. ca.crt holds `trust`, or else this CA."""
         directory.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
@@ -50,7 +54,7 @@ class Authority:
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - _DAY)
             .not_valid_after(now + _DAY)
-            .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
+            .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, hosts)), critical=False)
             .add_extension(
                 x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
                 critical=False,
@@ -64,6 +68,13 @@ class Authority:
         private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         _replace(directory / "tls.key", private)
         return TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
+
+    def issue_secret(self, directory: Path, name: str, hosts: Sequence[str]) -> dict[str, Any]:
+        """Like `issue`, and return a Secret with the files, as cert-manager would create it."""
+        self.issue(directory, name, hosts=hosts)
+        data = {key: (directory / key).read_text() for key in ("ca.crt", "tls.crt", "tls.key")}
+        secret = {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls"}
+        return {**secret, "metadata": {"name": name}, "stringData": data}
 
 
 def _replace(path: Path, data: bytes) -> None:

@@ -50,6 +50,7 @@ def two_tenants(suffix: str = "", time: float = 1000.0) -> model.ClusterState:
             kube.DatabaseMember(pod=f"{text}-1", role="replica", node="node2", lag_bytes=4096, lag_seconds=2.5),
         ]
         kubernetes.databases.append(kube.Database(namespace=namespace, name=text, engine="PostgreSQL", members=members))
+        kubernetes.databases[-1].statements = [kube.Statement(text=f"TABLE {text}", calls=4, seconds=2, pod=text)]
     return state
 
 

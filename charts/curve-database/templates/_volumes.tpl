@@ -25,3 +25,12 @@ spec:
   dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: {{ quote $snapshot }}}
 {{- end }}
 {{- end }}
+
+{{- /* The volume with the certificate. It lists the keys, so that the pod's events name one that is missing. */ -}}
+{{- define "curve-database.tlsVolume" -}}
+- name: tls
+  secret:
+    secretName: {{ quote .Values.tls.secretName }}
+    defaultMode: 288  # 0440
+    items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}, {key: ca.crt, path: ca.crt}]
+{{- end }}

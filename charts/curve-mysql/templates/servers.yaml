@@ -18,7 +18,7 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 spec:
-  serviceName: {{ $name }}
+  serviceName: {{ $.Release.Name }}-peers
   replicas: {{ $count }}
   podManagementPolicy: Parallel
   selector:
@@ -34,6 +34,12 @@ spec:
       automountServiceAccountToken: false
       affinity:
         podAntiAffinity:
+          {{- if or $.Values.separateNodes (eq $.Values.storage.className "curve-local") }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels: {{- include "curve-database.labels" $ | nindent 16 }}
+          {{- else }}
           # This is only a preference, because the source must restart even if every remaining node has a replica.
           preferredDuringSchedulingIgnoredDuringExecution:
           - weight: 100
@@ -41,6 +47,7 @@ spec:
               topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {{- include "curve-database.labels" $ | nindent 18 }}
+          {{- end }}
       containers:
       - name: mariadb
         {{- include "curve-database.container" $ | nindent 8 }}
@@ -48,6 +55,7 @@ spec:
         env:
         - {name: ROLE, value: {{ $role }}}
         - {name: SOURCE, value: {{ $.Release.Name }}-source}
+        - {name: PEERS, value: {{ $.Release.Name }}-peers.{{ $.Release.Namespace }}.svc}
         - {{ include "curve-database.password" (list $ "REPLICATION_PASSWORD" "replication-password") }}
         - {{ include "curve-database.password" (list $ "APP_PASSWORD" "app-password") }}
         ports:
@@ -61,7 +69,11 @@ spec:
         volumeMounts:
         - {name: data, mountPath: /data}
         - {name: config, mountPath: /etc/mysql}
+        - {name: replicas, mountPath: /etc/replicas}
         - {name: socket, mountPath: /run/mysqld}
+        {{- if $.Values.tls.secretName }}
+        - {name: tls, mountPath: /etc/tls}
+        {{- end }}
         - {name: tmp, mountPath: /tmp}
       - name: exporter
         {{- include "curve-database.container" $ | nindent 8 }}
@@ -74,7 +86,11 @@ spec:
         - {name: socket, mountPath: /run/mysqld}
       volumes:
       - {name: config, configMap: {name: {{ $.Release.Name }}}}
+      - {name: replicas, configMap: {name: {{ $.Release.Name }}-replicas}}
       - {name: socket, emptyDir: {}}
+      {{- if $.Values.tls.secretName }}
+      {{- include "curve-database.tlsVolume" $ | nindent 6 }}
+      {{- end }}
       - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
   - metadata: {name: data}

@@ -2,6 +2,7 @@
 \getenv password APP_PASSWORD
 CREATE ROLE app LOGIN PASSWORD :'password';
 CREATE DATABASE app OWNER app;
+CREATE EXTENSION pg_stat_statements;
 
 -- In quorum mode, Patroni sets no valid synchronous_standby_names until the first standby has joined. This default makes
 -- commits wait from the start. Patroni's own setting overrides it.

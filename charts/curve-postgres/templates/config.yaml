@@ -35,6 +35,6 @@ data:
       - local all,replication all trust
       # The superuser can run programs in the pod, so it connects only from there.
       - host all postgres all reject
-      - hostnossl all replication,rewind all reject
+      - hostnossl all {{ if .Values.tls.secretName }}all{{ else }}replication,rewind{{ end }} all reject
       - host all all all scram-sha-256
       - hostssl replication replication all scram-sha-256

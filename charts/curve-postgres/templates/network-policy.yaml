@@ -1,5 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
-# Patroni serves its settings without a password, on the port of its probes and metrics.
+# Patroni serves its settings without a password, on the port of its probes and metrics. So does monitor.py with the
+# most expensive statements.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -11,7 +12,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
   - ports: [{port: 5432}]
-  - ports: [{port: 8008}]
+  - ports: [{port: 8008}, {port: 8009}]
     from:
     - podSelector:
         matchLabels: {{- include "curve-database.labels" $ | nindent 10 }}

@@ -10,6 +10,7 @@ import signal
 import ssl
 import subprocess
 import sys
+import threading
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -24,6 +25,9 @@ LEASE = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases/shared-pg"
 TLS = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
 # The CAs of older clusters lack the key identifiers that strict verification requires.
 TLS.verify_flags &= ~ssl.VERIFY_X509_STRICT
+PROBE_TIMEOUT_SECONDS = 10
+READ_DISK = ["dd", "if=/dev/shared", "of=/dev/null", "iflag=direct", "bs=4096", "count=1"]
+COMMIT = ["psql", "--command=SELECT pg_logical_emit_message(true, 'probe', '')"]
 
 
 def call(path: str, patch: dict[str, Any] | None = None) -> Any:
@@ -44,6 +48,17 @@ class Election:
 
     def __init__(self) -> None:
         self._version, self._changed_at, self._is_holder = "", 0.0, False
+        self._probed_at = time.monotonic()
+        threading.Thread(target=self._probe, daemon=True).start()
+
+    def _probe(self) -> None:
+        """Record when the disk and the writer last answered. An error, as during recovery, is an answer too."""
+        while True:
+            subprocess.run(READ_DISK, capture_output=True, check=False)
+            if self._is_holder:
+                subprocess.run(COMMIT, capture_output=True, check=False)
+            self._probed_at = time.monotonic()
+            time.sleep(2)
 
     def hold(self) -> bool:
         """Renew or take the Lease if possible, and return whether this pod is its last known holder."""
@@ -54,7 +69,11 @@ class Election:
                 self._version, self._changed_at = version, time.monotonic()
             self._is_holder = holder == POD
             has_expired = time.monotonic() - self._changed_at > lease["spec"]["leaseDurationSeconds"]
-            if self._is_holder or not holder or has_expired:
+            if time.monotonic() - self._probed_at > PROBE_TIMEOUT_SECONDS:
+                print("the disk or the server hangs; leaving the Lease to the other pods")
+                # If the disk hangs for all pods, the writer gets time to renew the Lease afterwards.
+                self._changed_at = time.monotonic()
+            elif self._is_holder or not holder or has_expired:
                 spec = {"holderIdentity": POD, "renewTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
                 call(LEASE, {"metadata": {"resourceVersion": version}, "spec": spec})
                 self._is_holder = True
@@ -74,7 +93,9 @@ def run(role: str, election: Election) -> None:
             sys.exit(f"the {role} exited with status {server.returncode}")
         time.sleep(1)
     os.killpg(server.pid, signal.SIGQUIT)
-    server.wait()
+    # A hung writer would never exit.
+    if role == "reader":
+        server.wait()
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Find the databases that Curve's charts have installed, and read their roles and lag from their metrics.
+"""Find the databases that Curve's charts have installed, and read their roles, lag and most expensive statements.
 
 Any tenant can give a pod these labels, so the replies are not trusted: their size and duration are limited.
 """
@@ -9,18 +9,22 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 import aiohttp
+import msgspec
 
 from curve_kube.client import Manifest
 from curve_operator import inventory, names
-from curve_storage.diagnosis.kube import Database, DatabaseMember
+from curve_storage.diagnosis.kube import Database, DatabaseMember, Statement
 from curve_storage.system.network import join_address
 
 Metrics = Mapping[str, float]
 
 TIMEOUT_SECONDS = 3.0
 MAX_REPLY_BYTES = 1 << 20
+MAX_STATEMENTS = 10
+MAX_STATEMENT_LENGTH = 1000
 _SAMPLE = re.compile(
     r"^(patroni_(?:primary|replica|xlog_location|xlog_replayed_location)"
     r"|mysql_(?:global_variables_read_only|heartbeat_(?:now|stored)_timestamp_seconds))(?:\{.*\})? (\S+)$",
@@ -66,7 +70,7 @@ async def fetch_databases(pods: Iterable[Manifest]) -> list[Database]:
     releases: dict[tuple[str, str, str], list[Manifest]] = {}
     for pod in pods:
         labels = pod["metadata"].get("labels") or {}
-        if (chart := labels.get(names.LABEL_NAME)) in _ENGINES and _find_port(pod, _ENGINES[chart]):
+        if (chart := labels.get(names.LABEL_NAME)) in _ENGINES and _find_port(pod, _ENGINES[chart].port_name):
             key = (pod["metadata"]["namespace"], labels.get(names.LABEL_INSTANCE, ""), str(chart))
             releases.setdefault(key, []).append(pod)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)) as http:
@@ -78,7 +82,11 @@ async def _fetch_database(
 ) -> Database:
     engine = _ENGINES[chart]
     database = Database(namespace=namespace, name=release, engine=engine.name)
-    everyone = await asyncio.gather(*(_fetch_metrics(http, pod, engine) for pod in pods))
+    everyone, statements = await asyncio.gather(
+        asyncio.gather(*(_fetch_metrics(http, pod, engine) for pod in pods)),
+        asyncio.gather(*(_fetch_statements(http, pod) for pod in pods)),
+    )
+    database.statements = sorted(chain(*statements), key=lambda each: -each.seconds)[:MAX_STATEMENTS]
     for pod, own in zip(pods, everyone, strict=True):
         member = DatabaseMember(
             pod=pod["metadata"]["name"],
@@ -91,26 +99,47 @@ async def _fetch_database(
     return database
 
 
-def _find_port(pod: Manifest, engine: _Engine) -> int:
-    """Return the port of a server's metrics, or 0 for other pods, such as those of a chart's Jobs."""
+def _find_port(pod: Manifest, name: str) -> int:
+    """Return the number of a server's port, or 0 for other pods, such as those of a chart's Jobs."""
     ports = (port for container in pod["spec"]["containers"] for port in container.get("ports") or ())
-    return next((int(port["containerPort"]) for port in ports if port.get("name") == engine.port_name), 0)
+    return next((int(port["containerPort"]) for port in ports if port.get("name") == name), 0)
 
 
 async def _fetch_metrics(http: aiohttp.ClientSession, pod: Manifest, engine: _Engine) -> Metrics:
     """Return the largest value of each metric of interest, or nothing if there is no valid reply."""
-    status = pod.get("status") or {}
-    # The address of a finished pod may already belong to another tenant's.
-    if status.get("phase") != "Running" or not status.get("podIP"):
-        return {}
-    url, body = f"http://{join_address(status['podIP'], _find_port(pod, engine))}/metrics", bytearray()
+    body = await _fetch(http, pod, engine.port_name, "/metrics")
     try:
-        async with http.get(url, allow_redirects=False) as reply:
+        samples = [(name, float(value)) for name, value in _SAMPLE.findall(body.decode())]
+    except ValueError:
+        return {}
+    return dict(sorted((name, value) for name, value in samples if 0 <= value < 2**63))
+
+
+async def _fetch_statements(http: aiohttp.ClientSession, pod: Manifest) -> list[Statement]:
+    """Return a server's most expensive statements, or nothing if there is no valid reply."""
+    try:
+        found = msgspec.json.decode(await _fetch(http, pod, "monitor", "/statements"), type=list[Statement])
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return []
+    return [
+        msgspec.structs.replace(each, text=each.text[:MAX_STATEMENT_LENGTH], pod=pod["metadata"]["name"])
+        for each in found[:MAX_STATEMENTS]
+        if 0 < each.calls < 2**63 and 0 <= each.seconds < 2**63
+    ]
+
+
+async def _fetch(http: aiohttp.ClientSession, pod: Manifest, port_name: str, path: str) -> bytes:
+    """Return the body of a pod's reply, which is empty after a failure."""
+    status, port, body = pod.get("status") or {}, _find_port(pod, port_name), bytearray()
+    # The address of a finished pod may already belong to another tenant's.
+    if status.get("phase") != "Running" or not status.get("podIP") or not port:
+        return b""
+    try:
+        async with http.get(f"http://{join_address(status['podIP'], port)}{path}", allow_redirects=False) as reply:
             async for part in reply.content.iter_any():
                 body += part
                 if len(body) > MAX_REPLY_BYTES:
-                    return {}
-        samples = [(name, float(value)) for name, value in _SAMPLE.findall(body.decode())]
+                    return b""
     except (aiohttp.ClientError, TimeoutError, ValueError):
-        return {}
-    return dict(sorted((name, value) for name, value in samples if 0 <= value < 2**63))
+        return b""
+    return bytes(body)

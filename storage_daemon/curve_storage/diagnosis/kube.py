@@ -136,6 +136,15 @@ class DatabaseMember(Struct, kw_only=True):
     lag_seconds: float | None = None
 
 
+class Statement(Struct, kw_only=True):
+    """An SQL statement without its constants, and the total time that one server has spent executing it."""
+
+    text: str
+    calls: int
+    seconds: float
+    pod: str = ""
+
+
 class Database(Struct, kw_only=True):
     """A database that one of Curve's charts has installed."""
 
@@ -143,6 +152,7 @@ class Database(Struct, kw_only=True):
     name: str
     engine: str
     members: list[DatabaseMember] = []
+    statements: list[Statement] = []
 
 
 class Kubernetes(Struct, kw_only=True):

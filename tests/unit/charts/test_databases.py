@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import re
+import runpy
 import subprocess
 from typing import Any
 
@@ -15,6 +16,7 @@ import yaml
 from tests.support.chart_objects import CHARTS, rendered
 
 MYSQL, POSTGRES = BOTH = ("curve-mysql", "curve-postgres")
+MONITOR = runpy.run_path(str(CHARTS / POSTGRES / "files/monitor.py"))
 COMMON = {
     "existingSecret": "own",
     "imagePullSecrets": [{"name": "pull"}],
@@ -207,7 +209,8 @@ def test_administrators_connect_only_from_inside_the_pod() -> None:
 def test_settings_of_patroni_are_closed_to_other_pods() -> None:
     policy, member = default(POSTGRES)["NetworkPolicy"]["spec"], pod_templates(default(POSTGRES))[0]
     ports = {each["name"]: each["containerPort"] for each in member["spec"]["containers"][0]["ports"]}
-    peers = {rule["ports"][0]["port"]: rule.get("from") for rule in policy["ingress"]}
+    peers = {each["port"]: rule.get("from") for rule in policy["ingress"] for each in rule["ports"]}
+    assert ports["monitor"] == MONITOR["PORT"] and peers[ports["monitor"]] == peers[ports["patroni"]]
     assert policy["podSelector"] == {"matchLabels": member["metadata"]["labels"]} and peers[ports["postgres"]] is None
     assert peers[ports["patroni"]][0] == {"podSelector": policy["podSelector"]}
     assert "NetworkPolicy" not in render(POSTGRES, networkPolicy={"enabled": False})
@@ -245,3 +248,34 @@ def test_replica_is_ready_without_its_source_but_not_if_it_differs(status: str, 
     script = 'mariadb() { echo "$STATUS"; }\n' + default(MYSQL)["ConfigMap"]["data"]["ready.sh"]
     done = subprocess.run(["bash", "-c", script], env={**os.environ, "STATUS": status}, capture_output=True)
     assert (done.returncode == 0) == is_ready
+
+
+@pytest.mark.parametrize("values", [{}, {"separateNodes": True}, {"storage": {"className": "curve-local"}}], ids=str)
+def test_mysql_servers_with_local_volumes_never_share_a_node(values: dict[str, Any]) -> None:
+    for pod in pod_templates(render(MYSQL, **values)):
+        (rule,) = pod["spec"]["affinity"]["podAntiAffinity"]
+        assert rule.startswith("required" if values else "preferred")
+
+
+@pytest.mark.parametrize(
+    ("statement", "shown"),
+    [
+        ('SELECT "it\'s", md5(a1)\n  FROM t WHERE b = $12', 'SELECT "it\'s", md5(a1) FROM t WHERE b = $12'),
+        ("/* it's secret */ SELECT 4711, 0xAB -- secret\nFROM t", "SELECT ?, ? FROM t"),
+        (r"ALTER ROLE a PASSWORD E'\' secret'", "ALTER ROLE a PASSWORD E?"),
+        ("SELECT $tag$secret$tag$", "SELECT ?"),
+        ("SELECT /* /* nested */ secret */ a", "SELECT ?"),
+        ("SELECT /* truncated secret", "SELECT ?"),
+    ],
+)
+def test_reported_statement_has_no_constants_or_comments(statement: str, shown: str) -> None:
+    assert MONITOR["redact"](statement) == shown
+
+
+def test_volume_is_steady_only_some_time_after_a_stall() -> None:
+    history, states = MONITOR["WriteHistory"](24, 0), []
+    for now in range(80):
+        if not 20 < now < 60:
+            history.record_write(now)
+        states.append(history.state(now))
+    assert states[20:] == ["steady"] * 12 + ["unsteady"] * 13 + ["hung"] * 15 + ["unsteady"] * 13 + ["steady"] * 7

@@ -25,11 +25,15 @@ EXAMPLES = ROOT / "examples"
 # test_systemd_units.py checks the daemons' configuration files.
 FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
 HELM_VALUES = [
-    path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster", "trim")
+    path
+    for path in FILES
+    if path.parent.name in ("dashboard", "local-databases", "monitoring", "read-leases", "second-cluster", "trim")
 ]
 # These belong to other tools. tests/unit/charts/test_release.py renders the Helm values in them, and
 # e2e/tests/cloudnative_pg.py applies those of CloudNativePG.
-FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "cloudnative-pg", "prometheus")]
+FOREIGN = [
+    path for path in FILES if path.parent.name in ("cert-manager", "gitops", "kind", "cloudnative-pg", "prometheus")
+]
 MANIFESTS = [path for path in FILES if path not in HELM_VALUES + FOREIGN]
 CUSTOM_KINDS = {kind.kind: kind for kind in ALL}
 PARAMETERS = {"block.csi.curve.io": BLOCK_PARAMETERS, "fs.csi.curve.io": FS_PARAMETERS}

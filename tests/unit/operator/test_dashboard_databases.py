@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -11,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from curve_operator import names
 from curve_operator.dashboard import databases
-from curve_storage.diagnosis.kube import DatabaseMember
+from curve_storage.diagnosis.kube import Database, DatabaseMember
 
 PRIMARY = 'patroni_primary{scope="db",name="db-0"} 1\npatroni_xlog_location{scope="db",name="db-0"} 5000\n'
 STANDBY = "patroni_primary 0\npatroni_replica 1\npatroni_xlog_location 0\npatroni_xlog_replayed_location 4200\n"
@@ -26,8 +27,8 @@ def tolerate_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(databases, "TIMEOUT_SECONDS", 60)
 
 
-async def members(chart: str, port_name: str, *replies: str) -> list[DatabaseMember]:
-    """Return the members of a release that has one server for each reply, and the pod of a Job."""
+async def release(chart: str, port_names: list[str], *replies: str) -> Database:
+    """Return a release that has one server for each reply, and the pod of a Job."""
 
     async def reply(text: str, _request: web.BaseRequest) -> web.Response:
         return web.Response(text=text)
@@ -36,10 +37,14 @@ async def members(chart: str, port_name: str, *replies: str) -> list[DatabaseMem
     pod = {"metadata": metadata, "status": {"phase": "Running", "podIP": "127.0.0.1"}}
     async with AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(RawTestServer(partial(reply, text))) for text in replies]
-        ports = [[{"name": port_name, "containerPort": server.port}] for server in servers]
+        ports = [[{"name": name, "containerPort": server.port} for name in port_names] for server in servers]
         pods = [{**pod, "spec": {"containers": [{"ports": each}]}} for each in [*ports, []]]
         (database,) = await databases.fetch_databases(pods)
-    return database.members
+    return database
+
+
+async def members(chart: str, port_name: str, *replies: str) -> list[DatabaseMember]:
+    return (await release(chart, [port_name], *replies)).members
 
 
 async def test_standby_lags_by_the_log_that_it_has_not_replayed() -> None:
@@ -61,3 +66,13 @@ async def test_mysql_replica_lags_by_the_age_of_the_heartbeat() -> None:
         ("replica", 12.5),
         ("unknown", None),
     ]
+
+
+async def test_most_expensive_valid_statements_of_all_members_are_kept() -> None:
+    def reply(*seconds: float, calls: int = 1) -> str:
+        return json.dumps([{"text": "x" * 2000, "calls": calls, "seconds": each, "pod": "forged"} for each in seconds])
+
+    replies = reply(*range(20, 0, -2)), reply(*range(19, 0, -2)), reply(99, calls=0), reply(1e300), "[{}]", "text"
+    found = (await release("curve-postgres", ["patroni", "monitor"], *replies)).statements
+    assert [each.seconds for each in found] == list(range(20, 10, -1))
+    assert {(len(each.text), each.pod) for each in found} == {(1000, "db")}
