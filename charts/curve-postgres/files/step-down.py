@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
@@ -56,6 +57,10 @@ if fetch_volume_state(config["kubernetes"]["pod_ip"]) == "hung":
     try:
         # Stopped processes acknowledge nothing. Killing them first would end the container, including this program.
         signal_member(signal.SIGSTOP)
-        dcs.delete_leader(cluster.leader)
+        # Patroni's last renewal can cause a conflict. If all attempts fail, the lock expires.
+        for _ in range(3):
+            if dcs.delete_leader(dcs.get_cluster().leader):
+                break
+            time.sleep(1)
     finally:
         signal_member(signal.SIGKILL)
