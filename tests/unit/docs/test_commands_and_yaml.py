@@ -270,6 +270,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
         "--from",
         "--for",
         "--timeout",
+        "--wait",
         "--tail",
         "-f",
         "--clusterrole",
@@ -361,7 +362,7 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     parser.add_argument("--values", action="append", default=[])
     parser.add_argument("--timeout")
     parser.add_argument("-s")
-    for flag in ("--install", "--create-namespace", "--reset-then-reuse-values", "--skip-crds"):
+    for flag in ("--install", "--create-namespace", "--reset-then-reuse-values", "--skip-crds", "--ignore-not-found"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
     if options.verb not in ("install", "template", "upgrade"):
