@@ -11,6 +11,7 @@ Subpackages:
 
 - `state`: the records in etcd and their in-memory copy.
 - `view`: what chunkservers have reported, and the cluster view on which scheduling is based.
+- `health_checks`: the checks from which `health` derives the reasons in `curve status`.
 - `schedulers`: decisions about moving replicas and leaders.
 - `topology`: chunkserver registration, heartbeats, pools and copyset placement.
 - `volumes`: the volume namespace, attachments, sessions and segment allocation.

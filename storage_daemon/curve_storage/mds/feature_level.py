@@ -13,7 +13,7 @@ from typing import NamedTuple
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.health import join_truncated
+from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state.records import CounterRecord, LevelRecord
 from curve_storage.mds.view.builder import RETIRED
 

@@ -69,7 +69,8 @@ def test_documented_metrics_exist() -> None:
 
 def test_reference_lists_exactly_the_health_reasons() -> None:
     """The page lists the reasons that are in the catalog and raise an alert."""
-    source = (ROOT / "storage_daemon" / "curve_storage" / "mds" / "health.py").read_text()
+    mds = ROOT / "storage_daemon" / "curve_storage" / "mds"
+    source = "".join(path.read_text() for path in (mds / "health.py", *mds.glob("health_checks/*.py")))
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) >= 12
     text = (ROOT / "docs" / "reference" / "health-reasons.md").read_text()

@@ -13,6 +13,7 @@ from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
+from curve_storage.mds.health_checks.local_pools import check_unused_local_disks
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.topology import pool_abandonment
@@ -254,7 +255,7 @@ class AdminService(Service, rpc.AdminServicer):
             mds_version=__version__,
             notices=[
                 *(pb.Reason(code="scheduler_disabled", message=m) for m in term.scheduler_loop.describe_disabled()),
-                *(pb.Reason(**asdict(r)) for r in health.check_unused_local_disks(mds_context)),
+                *(pb.Reason(**asdict(r)) for r in check_unused_local_disks(mds_context)),
             ],
             io=convert.io_rates(mds_context, block_online),
         )

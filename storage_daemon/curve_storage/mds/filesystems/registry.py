@@ -33,7 +33,7 @@ from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.keyring import KEY_BYTES
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems import placement
-from curve_storage.mds.health import join_truncated
+from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state import key_records, restore_findings
 from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey

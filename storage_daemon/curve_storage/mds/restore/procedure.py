@@ -27,9 +27,10 @@ from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import health, master_keys
+from curve_storage.mds import master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.health_checks.reason import describe_server, join_truncated
 from curve_storage.mds.restore import filesystems, inventory, pools, volumes
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.segments import SegmentLayout
@@ -406,7 +407,7 @@ class RestoreProcedure:
     def _findings(self) -> list[EtcdRecord]:
         context, tables = self._context, self._context.tables
         records: list[EtcdRecord] = [
-            restore_findings.chunkserver_gone(record.id, health.describe_server(record))
+            restore_findings.chunkserver_gone(record.id, describe_server(record))
             for record in tables.chunkservers.values()
             if record.admin != RETIRED
             and not context.monitor.has_reported(record.id)
@@ -421,8 +422,8 @@ class RestoreProcedure:
 
 
 def _ids(chunkservers: list[int]) -> str:
-    return health.join_truncated(list(map(str, chunkservers)))
+    return join_truncated(list(map(str, chunkservers)))
 
 
 def _names(keys: list[CopysetKey]) -> str:
-    return health.join_truncated([f"{pool}/{number}" for pool, number in keys])
+    return join_truncated([f"{pool}/{number}" for pool, number in keys])

@@ -28,7 +28,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.health import join_truncated
+from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.state import restore_findings

@@ -1,0 +1,109 @@
+"""Health checks of single chunkservers and metaservers, and of their disks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+from curve_storage.diagnosis.catalog import remedy
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.health_checks.reason import (
+    HealthReason,
+    describe_server,
+    list_volumes,
+    local_pool_id,
+)
+from curve_storage.mds.schedulers import recover
+from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
+from curve_storage.mds.view import failing_disks
+from curve_storage.mds.view.builder import PENDING, READWRITE
+from curve_storage.mds.view.reports import DiskState, OnlineState
+
+
+def check_chunkserver(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
+    moves = context.scheduler_enabled(recover.NAME)
+    online = context.monitor.online(record.id, now)
+    state = context.monitor.servers.get(record.id)
+    silent = now - (state.last_seen if state else context.monitor.started)
+    holds = len(context.tables.copysets_of.get(record.id, ()))
+    what = f"its {holds} copysets are {'' if moves else 'not '}being moved" if holds else "it holds no copysets"
+    if state is not None and state.beat.disk is DiskState.ERROR:
+        yield HealthReason(
+            "disk_error",
+            f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "
+            f"Replace it; {what}",
+        )
+    elif failing_disks.is_exempt_from_drain(record, context.now_ms()):
+        yield HealthReason(
+            "disk_error",
+            f"{describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
+            f"common cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, `curve "
+            f"chunkserver drain {record.id}`",
+        )
+    elif failing_disks.is_failing(record) and record.admin != READWRITE:
+        yield HealthReason(
+            "disk_error",
+            f"{describe_failures(record)}. Replace it; {what}. If the disk is healthy, run: "
+            f"curve chunkserver activate {record.id}",
+        )
+    elif online is not OnlineState.ONLINE and record.admin == PENDING and holds:
+        yield HealthReason(
+            "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; "
+            f"{holds} copysets still lack its replica. Restart it if its disk is healthy",
+        )
+    elif online is OnlineState.OFFLINE:
+        if record.admin == PENDING and not holds:
+            return
+        yield HealthReason(
+            "chunkserver_offline",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; "
+            f"{what}. Restart it, or drain it: curve chunkserver drain {record.id}",
+        )
+    elif online is OnlineState.UNSTABLE:
+        left = max(0.0, context.config.heartbeat.offline_after - silent)
+        yield HealthReason(
+            "chunkserver_unstable",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s. Restart it"
+            + (f"; otherwise its replicas are rebuilt elsewhere in {left:.0f} s" if moves else ""),
+        )
+    elif state is not None and state.beat.disk is DiskState.FULL:
+        todo = (
+            "Delete volumes or add chunkservers"
+            if record.kind == BLOCK
+            else "Free up space on the disk, or delete files"
+        )
+        yield HealthReason("disk_full", f"the disk of {describe_server(record)} is full and rejects writes. {todo}")
+    if state is not None and state.halted:
+        yield report_halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+
+
+def check_corrupt_blocks(context: MdsContext, disks: list[ChunkServerRecord]) -> Iterable[HealthReason]:
+    for record in disks:
+        state, entries = context.monitor.servers.get(record.id), context.tables.entries
+        if state is not None and (volumes := [entries[i] for i in state.beat.damaged_volumes if i in entries]):
+            yield HealthReason(
+                "volumes_damaged",
+                f"{describe_server(record)} has corrupt blocks of {list_volumes(context, volumes)}, and there is no "
+                f"other replica. {remedy('volumes_damaged')}",
+                chunkserver_id=record.id,
+                pool_id=local_pool_id(context, record.id),
+                volume_ids=tuple(each.id for each in volumes),
+            )
+
+
+def describe_failures(record: ChunkServerRecord) -> str:
+    return (
+        f"the disk of {describe_server(record)} failed {failing_disks.MAX_FAILURES} times within "
+        f"{failing_disks.WITHIN_DAYS} days, most recently with: {record.disk_failure}"
+    )
+
+
+def report_halted(record: ChunkServerRecord, found: list[tuple[str, int]]) -> HealthReason:
+    why, since = min(found, key=lambda each: each[1])
+    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(since / 1000))
+    return HealthReason(
+        "replica_halted",
+        f"{len(found)} replicas on {describe_server(record)} have halted because they received data from a newer "
+        f"version, the first at {when}: {why}. {remedy('replica_halted')}",
+    )

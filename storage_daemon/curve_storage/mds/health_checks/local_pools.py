@@ -1,0 +1,103 @@
+"""Health checks of local pools and their disks.
+
+None of these reasons is critical, because a fault of a local disk affects only its own volumes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_survey import CopysetSurvey
+from curve_storage.mds.health_checks.disks import (
+    check_chunkserver,
+    describe_failures,
+    report_halted,
+)
+from curve_storage.mds.health_checks.reason import (
+    HealthReason,
+    list_volumes,
+    local_pool_id,
+)
+from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, PoolRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view import failing_disks
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.reports import DiskState
+from curve_storage.pool_names import is_local_pool
+
+
+def check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -> Iterable[HealthReason]:
+    """Report the local volumes whose I/O waits, with one reason for each pool and cause."""
+    tables, volumes = context.tables, dict[str, list[EntryRecord]]()
+    for entry in tables.entries.values():
+        if is_local_pool(entry.pool) and not entry.deleted_ms:
+            volumes.setdefault(entry.pool, []).append(entry)
+
+    def report(pool: PoolRecord, affected: list[EntryRecord], cause: str, todo: str) -> HealthReason:
+        effect = f"I/O waits on {list_volumes(context, affected)}" if affected else "No volume is affected"
+        message = f"in the local pool {pool.name}, {cause}. {effect}. {todo}"
+        return HealthReason(
+            "local_volumes_unavailable", message, pool_id=pool.id, volume_ids=tuple(e.id for e in affected)
+        )
+
+    def stored_in(pool: PoolRecord, keys: set[CopysetKey]) -> list[EntryRecord]:
+        is_all = keys.issuperset(tables.pool_copysets.get(pool.id, ()))
+        return [e for e in volumes.get(pool.name, ()) if is_all or keys.intersection(tables.copysets_with_layers(e.id))]
+
+    for pool in (each for each in tables.pools.values() if each.is_local and not each.deleting):
+        stopped = set(survey.local.get(pool.id, ())) & tables.copysets.keys()
+        if stopped and (losses := context.local_losses(pool)):
+            todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
+            yield report(pool, stored_in(pool, stopped), ", and ".join(sorted(set(losses.values()))), todo)
+        elif any(
+            tables.copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped
+        ):
+            todo = "Unless their chunkserver is starting, read its log"
+            yield report(pool, stored_in(pool, stopped), f"{len(stopped)} copysets do not serve", todo)
+        elif stopped:
+            yield HealthReason("copyset_creating", f"copysets of pool {pool.name} are being created", pool_id=pool.id)
+        todo = "Delete volumes or snapshots in this pool, or add a disk to it"
+        for disk in context.members_of_pool(pool):
+            if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
+                cause = f"chunkserver {disk} is full and rejects writes that need space"
+                yield report(pool, stored_in(pool, tables.copysets_of[disk]), cause, todo)
+        if blocked := [each for each in volumes.get(pool.name, ()) if each.id in context.space_reserve.volumes]:
+            yield report(pool, blocked, "snapshots take space that is promised to other volumes", todo)
+
+
+def check_local_disks(context: MdsContext, disks: list[ChunkServerRecord], now: float) -> Iterable[HealthReason]:
+    """Report the problems of those `disks` that are in an existing local pool."""
+    for record in disks:
+        if local_pool_id(context, record.id):
+            yield from _check_local_disk(context, record, now)
+
+
+def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
+    """Report the problems of a local pool's chunkserver that `check_local_pools` does not."""
+    reasons, state = list[HealthReason](), context.monitor.servers.get(record.id)
+    if not context.tables.copysets_of.get(record.id):
+        reasons += (each for each in check_chunkserver(context, record, now) if each.code != "disk_full")
+    elif state is not None and state.halted:
+        reasons.append(
+            report_halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+        )
+    elif failing_disks.is_failing(record):
+        message = (
+            f"{describe_failures(record)}. It has the only replica of its volumes, so add a disk to pool "
+            f"{record.pool} and drain this one. If the disk is healthy, run: curve chunkserver activate {record.id}"
+        )
+        reasons.append(HealthReason("disk_error", message))
+    return [replace(each, chunkserver_id=record.id, pool_id=local_pool_id(context, record.id)) for each in reasons]
+
+
+def check_unused_local_disks(context: MdsContext) -> list[HealthReason]:
+    """Return the problems of local disks whose pool does not exist. They are notices, because no data is affected."""
+    tables, now = context.tables, context.clock.monotonic()
+    return [
+        reason
+        for record in tables.chunkservers.values()
+        if record.is_local and record.admin != RETIRED and tables.pool_named(record.pool) is None
+        for reason in _check_local_disk(context, record, now)
+    ]

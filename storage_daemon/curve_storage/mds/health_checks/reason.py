@@ -1,0 +1,54 @@
+"""The result of a health check, and how its message names objects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, EntryRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.telemetry.claims import CLAIM_LABEL
+
+MAX_LISTED = 5
+"""The maximum number of objects that a message lists by name."""
+
+
+@dataclass(frozen=True, slots=True)
+class HealthReason:
+    """One reason why the cluster is not healthy. A critical reason makes it unavailable instead of degraded."""
+
+    code: str
+    message: str
+    critical: bool = False
+    chunkserver_id: int = 0
+    pool_id: int = 0
+    volume_ids: tuple[int, ...] = ()
+
+
+def local_pool_id(context: MdsContext, chunkserver: int) -> int:
+    """Return the ID of a chunkserver's pool if that exists and is local, and otherwise 0."""
+    pool = context.tables.pool_named(context.tables.chunkservers[chunkserver].pool)
+    return pool.id if pool is not None and pool.is_local else 0
+
+
+def describe_server(record: ChunkServerRecord) -> str:
+    """Describe a chunkserver or metaserver for a message, with its ID, server and address."""
+    kind = "chunkserver" if record.kind == BLOCK else "metaserver"
+    return f"{kind} {record.id} (server {record.server}, {record.address or 'address unknown'})"
+
+
+def join_truncated(items: list[str]) -> str:
+    """Join the first few items with commas, and append how many were omitted."""
+    more = len(items) - MAX_LISTED
+    return ", ".join(items[:MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
+
+
+def list_volumes(context: MdsContext, volumes: Iterable[EntryRecord]) -> str:
+    return join_truncated(
+        [f"PVC {claim}" if (claim := each.labels.get(CLAIM_LABEL)) else context.tables.path(each) for each in volumes]
+    )
+
+
+def list_copysets(keys: list[CopysetKey]) -> str:
+    return join_truncated([f"{pool}/{number}" for pool, number in keys])
