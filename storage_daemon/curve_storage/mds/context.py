@@ -185,16 +185,16 @@ class MdsContext:
         """Return whether new data may be placed in the pool."""
         return pool.complete and pool.id not in self.closing_pools
 
-    def local_losses(self, pool: PoolRecord) -> dict[CopysetKey, str]:
-        """Return the cause for each copyset of a local pool whose disk or replica is lost, at least for now."""
-        return local_disks.find_losses(self.tables, self.monitor, pool, self.clock.monotonic())
+    def describe_local_losses(self, pool: PoolRecord) -> str:
+        """Return which disks or replicas of a local pool are lost, at least for now, or "" if none is."""
+        return local_disks.describe_pool_losses(self.tables, self.monitor, pool, self.clock.monotonic())
 
     def is_lost_local(self, key: CopysetKey) -> bool:
-        """Return whether a copyset is among the `local_losses` of its pool."""
+        """Return whether a copyset is in a local pool, and its disk or replica is lost, at least for now."""
         return bool(local_disks.describe_loss(self.tables, self.monitor, key, self.clock.monotonic()))
 
     def suggest_abandoning(self) -> str:
-        """See `local_disks.suggest_abandoning`."""
+        """Return a sentence to append to a message about waiting for all disks, or "" if no local disk is lost."""
         return local_disks.suggest_abandoning(self.tables, self.monitor, self.clock.monotonic())
 
     @contextmanager

@@ -24,6 +24,7 @@ from curve_storage.mds.health_checks.local_pools import check_local_disks, check
 from curve_storage.mds.health_checks.reason import (
     HealthReason,
     join_truncated,
+    list_copysets,
     local_pool_id,
 )
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
@@ -131,7 +132,7 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
         yield HealthReason(
             "restore_findings",
             f"{len(unknown)} copysets are missing from the metadata, so volumes may LACK their data: "
-            f"{join_truncated([f'{pool}/{number}' for pool, number in unknown])}. Their replicas on chunkservers "
+            f"{list_copysets(unknown)}. Their replicas on chunkservers "
             f"{join_truncated(list(map(str, holders)))} are kept. To recover the data, start all their members and "
             "run: curve metadata restore --in-place --force. To give it up, drain those chunkservers",
         )

@@ -16,6 +16,7 @@ from curve_storage.mds.health_checks.reason import (
 
 
 def check_copysets(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
+    """Report the copysets that lack a quorum or replicas, and what keeps them from being repaired or moved."""
     if unavailable := survey.unavailable:
         yield HealthReason(
             "copyset_unavailable",

@@ -17,10 +17,11 @@ from curve_storage.mds.schedulers import recover
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE
-from curve_storage.mds.view.reports import DiskState, OnlineState
+from curve_storage.mds.view.reports import DiskState, OnlineState, ServerState
 
 
 def check_chunkserver(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
+    """Report a chunkserver or metaserver that is down, has halted replicas, or whose disk has failed or is full."""
     moves = context.scheduler_enabled(recover.NAME)
     online = context.monitor.online(record.id, now)
     state = context.monitor.servers.get(record.id)
@@ -75,10 +76,11 @@ def check_chunkserver(context: MdsContext, record: ChunkServerRecord, now: float
         )
         yield HealthReason("disk_full", f"the disk of {describe_server(record)} is full and rejects writes. {todo}")
     if state is not None and state.halted:
-        yield report_halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+        yield report_halted(record, state)
 
 
 def check_corrupt_blocks(context: MdsContext, disks: list[ChunkServerRecord]) -> Iterable[HealthReason]:
+    """Report the volumes with corrupt blocks that no other replica can repair."""
     for record in disks:
         state, entries = context.monitor.servers.get(record.id), context.tables.entries
         if state is not None and (volumes := [entries[i] for i in state.beat.damaged_volumes if i in entries]):
@@ -93,13 +95,16 @@ def check_corrupt_blocks(context: MdsContext, disks: list[ChunkServerRecord]) ->
 
 
 def describe_failures(record: ChunkServerRecord) -> str:
+    """Describe a disk that has failed repeatedly."""
     return (
         f"the disk of {describe_server(record)} failed {failing_disks.MAX_FAILURES} times within "
         f"{failing_disks.WITHIN_DAYS} days, most recently with: {record.disk_failure}"
     )
 
 
-def report_halted(record: ChunkServerRecord, found: list[tuple[str, int]]) -> HealthReason:
+def report_halted(record: ChunkServerRecord, state: ServerState) -> HealthReason:
+    """Return the reason for a daemon that has at least one halted replica."""
+    found = [one.halted for key in state.halted if (one := state.replicas[key]).halted]
     why, since = min(found, key=lambda each: each[1])
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(since / 1000))
     return HealthReason(

@@ -30,41 +30,64 @@ from curve_storage.pool_names import is_local_pool
 
 def check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -> Iterable[HealthReason]:
     """Report the local volumes whose I/O waits, with one reason for each pool and cause."""
-    tables, volumes = context.tables, dict[str, list[EntryRecord]]()
-    for entry in tables.entries.values():
+    volumes: dict[str, list[EntryRecord]] = {}
+    for entry in context.tables.entries.values():
         if is_local_pool(entry.pool) and not entry.deleted_ms:
             volumes.setdefault(entry.pool, []).append(entry)
+    for pool in context.tables.pools.values():
+        if pool.is_local and not pool.deleting:
+            yield from _check_stopped_copysets(context, pool, volumes.get(pool.name, []), survey, now)
+            yield from _check_space(context, pool, volumes.get(pool.name, []))
 
-    def report(pool: PoolRecord, affected: list[EntryRecord], cause: str, todo: str) -> HealthReason:
-        effect = f"I/O waits on {list_volumes(context, affected)}" if affected else "No volume is affected"
-        message = f"in the local pool {pool.name}, {cause}. {effect}. {todo}"
-        return HealthReason(
-            "local_volumes_unavailable", message, pool_id=pool.id, volume_ids=tuple(e.id for e in affected)
-        )
 
-    def stored_in(pool: PoolRecord, keys: set[CopysetKey]) -> list[EntryRecord]:
-        is_all = keys.issuperset(tables.pool_copysets.get(pool.id, ()))
-        return [e for e in volumes.get(pool.name, ()) if is_all or keys.intersection(tables.copysets_with_layers(e.id))]
+def _check_stopped_copysets(
+    context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], survey: CopysetSurvey, now: float
+) -> Iterable[HealthReason]:
+    copysets = context.tables.copysets
+    stopped = {key for key in survey.local.get(pool.id, ()) if key in copysets}
+    if not stopped:
+        return
+    if cause := context.describe_local_losses(pool):
+        todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
+    elif any(copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped):
+        cause, todo = f"{len(stopped)} copysets do not serve", "Unless their chunkserver is starting, read its log"
+    else:
+        yield HealthReason("copyset_creating", f"copysets of pool {pool.name} are being created", pool_id=pool.id)
+        return
+    yield _report_unavailable(context, pool, _find_affected(context, pool, volumes, stopped), cause, todo)
 
-    for pool in (each for each in tables.pools.values() if each.is_local and not each.deleting):
-        stopped = set(survey.local.get(pool.id, ())) & tables.copysets.keys()
-        if stopped and (losses := context.local_losses(pool)):
-            todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
-            yield report(pool, stored_in(pool, stopped), ", and ".join(sorted(set(losses.values()))), todo)
-        elif any(
-            tables.copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped
-        ):
-            todo = "Unless their chunkserver is starting, read its log"
-            yield report(pool, stored_in(pool, stopped), f"{len(stopped)} copysets do not serve", todo)
-        elif stopped:
-            yield HealthReason("copyset_creating", f"copysets of pool {pool.name} are being created", pool_id=pool.id)
-        todo = "Delete volumes or snapshots in this pool, or add a disk to it"
-        for disk in context.members_of_pool(pool):
-            if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
-                cause = f"chunkserver {disk} is full and rejects writes that need space"
-                yield report(pool, stored_in(pool, tables.copysets_of[disk]), cause, todo)
-        if blocked := [each for each in volumes.get(pool.name, ()) if each.id in context.space_reserve.volumes]:
-            yield report(pool, blocked, "snapshots take space that is promised to other volumes", todo)
+
+def _check_space(context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord]) -> Iterable[HealthReason]:
+    todo = "Delete volumes or snapshots in this pool, or add a disk to it"
+    for disk in context.members_of_pool(pool):
+        if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
+            cause = f"chunkserver {disk} is full and rejects writes that need space"
+            affected = _find_affected(context, pool, volumes, context.tables.copysets_of[disk])
+            yield _report_unavailable(context, pool, affected, cause, todo)
+    if blocked := [each for each in volumes if each.id in context.space_reserve.volumes]:
+        cause = "snapshots take space that is promised to other volumes"
+        yield _report_unavailable(context, pool, blocked, cause, todo)
+
+
+def _find_affected(
+    context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], faulty: set[CopysetKey]
+) -> list[EntryRecord]:
+    """Return the volumes with data in the `faulty` copysets, or even the empty ones if the pool has no others."""
+    if faulty.issuperset(context.tables.pool_copysets.get(pool.id, ())):
+        return volumes
+    return [each for each in volumes if faulty.intersection(context.tables.copysets_with_layers(each.id))]
+
+
+def _report_unavailable(
+    context: MdsContext, pool: PoolRecord, affected: list[EntryRecord], cause: str, todo: str
+) -> HealthReason:
+    effect = f"I/O waits on {list_volumes(context, affected)}" if affected else "No volume is affected"
+    return HealthReason(
+        "local_volumes_unavailable",
+        f"in the local pool {pool.name}, {cause}. {effect}. {todo}",
+        pool_id=pool.id,
+        volume_ids=tuple(each.id for each in affected),
+    )
 
 
 def check_local_disks(context: MdsContext, disks: list[ChunkServerRecord], now: float) -> Iterable[HealthReason]:
@@ -80,9 +103,7 @@ def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float
     if not context.tables.copysets_of.get(record.id):
         reasons += (each for each in check_chunkserver(context, record, now) if each.code != "disk_full")
     elif state is not None and state.halted:
-        reasons.append(
-            report_halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
-        )
+        reasons.append(report_halted(record, state))
     elif failing_disks.is_failing(record):
         message = (
             f"{describe_failures(record)}. It has the only replica of its volumes, so add a disk to pool "

@@ -45,10 +45,12 @@ def join_truncated(items: list[str]) -> str:
 
 
 def list_volumes(context: MdsContext, volumes: Iterable[EntryRecord]) -> str:
+    """Name the first few volumes by their PVC, or by their path if they have none."""
     return join_truncated(
         [f"PVC {claim}" if (claim := each.labels.get(CLAIM_LABEL)) else context.tables.path(each) for each in volumes]
     )
 
 
 def list_copysets(keys: list[CopysetKey]) -> str:
+    """Name the first few copysets as POOL/NUMBER."""
     return join_truncated([f"{pool}/{number}" for pool, number in keys])

@@ -30,7 +30,7 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds import master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.health_checks.reason import describe_server, join_truncated
+from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
 from curve_storage.mds.restore import filesystems, inventory, pools, volumes
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.segments import SegmentLayout
@@ -200,8 +200,8 @@ class RestoreProcedure:
 
     async def _wait_for(self, copysets: dict[CopysetKey, str]) -> None:
         self._context.restore_status = (
-            f"waiting for the inventory of copysets {_names(sorted(copysets))} ({copysets[min(copysets)]}). Start "
-            "their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
+            f"waiting for the inventory of copysets {list_copysets(sorted(copysets))} ({copysets[min(copysets)]}). "
+            "Start their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
             f"--skip-unreachable{self._context.suggest_abandoning()}"
         )
         await asyncio.sleep(_POLL_INTERVAL)
@@ -415,7 +415,9 @@ class RestoreProcedure:
         ]
         skipped = self._skipped_copysets()
         for pool in sorted({key[0] for key in skipped}):
-            records.append(restore_findings.copysets_skipped(pool, _names([key for key in skipped if key[0] == pool])))
+            records.append(
+                restore_findings.copysets_skipped(pool, list_copysets([key for key in skipped if key[0] == pool]))
+            )
         if self._silent:
             records.append(restore_findings.chunkservers_skipped(_ids(self._silent)))
         return records
@@ -423,7 +425,3 @@ class RestoreProcedure:
 
 def _ids(chunkservers: list[int]) -> str:
     return join_truncated(list(map(str, chunkservers)))
-
-
-def _names(keys: list[CopysetKey]) -> str:
-    return join_truncated([f"{pool}/{number}" for pool, number in keys])

@@ -106,7 +106,7 @@ class SpaceMeter:
         """Return the seconds between two measurements of all volumes."""
         context, tables = self._context, self._tables
         has_estimates = any(
-            context.ledger.totals(pool.name).estimates and not context.local_losses(pool)
+            context.ledger.totals(pool.name).estimates and not context.describe_local_losses(pool)
             for pool in context.block_pools()
         )
         # In both cases, requests may be waiting for the next measurement.

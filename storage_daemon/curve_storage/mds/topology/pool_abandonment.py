@@ -55,8 +55,8 @@ def check_abandonable(context: MdsContext, pool: PoolRecord) -> str:
         )
     if pool.deleting:
         return "it has already been deleted" if pool.deleted else "its deletion was interrupted"
-    if losses := context.local_losses(pool):
-        return ", and ".join(sorted(set(losses.values())))
+    if cause := context.describe_local_losses(pool):
+        return cause
     if context.monitor.in_grace(context.members_of_pool(pool), context.clock.monotonic()):
         raise Unavailable(
             "cannot abandon the pool yet: this MDS has just become leader and does not know the state of its disks",

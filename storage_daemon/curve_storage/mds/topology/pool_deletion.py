@@ -73,7 +73,7 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
             f"{volumes[0].original_path or tables.path(volumes[0])}",
             where=where,
             todo=f"If its disk is permanently lost: curve pool abandon {pool.name}"
-            if context.local_losses(pool)
+            if context.describe_local_losses(pool)
             else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
         )
     if (

@@ -33,15 +33,15 @@ def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now:
     return f"chunkserver {min(lost)} has a corrupt or missing replica" if lost else ""
 
 
-def find_losses(tables: Tables, monitor: ClusterMonitor, pool: PoolRecord, now: float) -> dict[CopysetKey, str]:
-    """Return the `describe_loss` of each copyset of a pool that has one."""
+def describe_pool_losses(tables: Tables, monitor: ClusterMonitor, pool: PoolRecord, now: float) -> str:
+    """Return what has happened to the replicas of a pool, or "" if all are intact or the pool is not local."""
     keys = tables.pool_copysets.get(pool.id, ()) if pool.is_local else ()
-    return {key: loss for key in keys if (loss := describe_loss(tables, monitor, key, now))}
+    return ", and ".join(sorted({loss for key in keys if (loss := describe_loss(tables, monitor, key, now))}))
 
 
 def suggest_abandoning(tables: Tables, monitor: ClusterMonitor, now: float) -> str:
     """Return a sentence to append to a message about waiting for all disks, or "" if no local disk is lost."""
     for pool in tables.pools.values():
-        if find_losses(tables, monitor, pool, now):
+        if describe_pool_losses(tables, monitor, pool, now):
             return f". If a local disk is permanently lost, give up its volumes first: curve pool abandon {pool.name}"
     return ""
