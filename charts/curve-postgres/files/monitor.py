@@ -55,6 +55,7 @@ class WriteHistory:
         self._written_at = now
 
     def state(self, now: float) -> str:
+        """Return "hung" after a timeout without a write, "steady" if no stall is recent, and otherwise "unsteady"."""
         if now - self._written_at > self._timeout_seconds:
             return "hung"
         # After a stall of all volumes, the first ones to return must give the primary's time to follow.

@@ -638,8 +638,8 @@ spec:
                                 maxLength: 24
                                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                                 type: string
-                                description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
-                                  change
+                                description: Name of a pool in storage.pools. Defaults to the one named default.
+                                  It cannot change
                             required: &id001
                             - name
                             type: object
@@ -670,8 +670,8 @@ spec:
                                 maxLength: 24
                                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                                 type: string
-                                description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
-                                  change
+                                description: Name of a pool in storage.pools. Defaults to the one named default.
+                                  It cannot change
                             type: object
                             x-kubernetes-validations:
                             - &id002
@@ -705,7 +705,7 @@ spec:
                           maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
-                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                          description: Name of a pool in storage.pools. Defaults to the one named default. It cannot
                             change
                       required: *id001
                       type: object
@@ -736,7 +736,7 @@ spec:
                           maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
-                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                          description: Name of a pool in storage.pools. Defaults to the one named default. It cannot
                             change
                       type: object
                       x-kubernetes-validations:
@@ -789,7 +789,7 @@ spec:
                           maxLength: 24
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           type: string
-                          description: Name of a pool in storage.pools. Defaults to the pool default. It cannot
+                          description: Name of a pool in storage.pools. Defaults to the one named default. It cannot
                             change
                       required:
                       - name
@@ -832,7 +832,7 @@ spec:
                     - name: default
                       local: false
                     description: The pools from which StorageClasses choose. Each disk belongs to one. The list
-                      must include the pool default
+                      must include the one named default
                     items:
                       description: A group of disks in which block volumes are stored with the same number of replicas.
                       properties:

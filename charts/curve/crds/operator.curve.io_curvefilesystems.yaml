@@ -192,8 +192,8 @@ spec:
                     maxLength: 24
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     type: string
-                    description: Pool of the volume. Defaults to the pool default. A change applies only to stores
-                      that are added afterwards
+                    description: Pool of the volume. Defaults to the one named default. A change applies only to
+                      stores that are added afterwards
                   size:
                     default: 10Gi
                     description: Initial size of the volume. It can only be increased

@@ -25,7 +25,10 @@ FILESYSTEM_LABEL = "csi.fstype"
 
 
 def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
-    """Raise AlreadyExists if a volume differs in size, pool, encryption or source. A limit of 0 means none."""
+    """Raise AlreadyExists if a volume differs in size, pool, encryption, source or sector size.
+
+    A size `limit` of 0 means none.
+    """
     source = found.labels.get(SOURCE_LABEL)
     fits = found.size >= wanted.size and (not limit or found.size <= limit) and found.encrypted == wanted.encrypted
     if not fits or wanted.pool not in ("", found.pool) or source != wanted.labels.get(SOURCE_LABEL):

@@ -214,7 +214,7 @@ class Mds(Daemon):
 
 def _pool_of_disk() -> Any:
     return Field(
-        default=None, description="Name of a pool in storage.pools. Defaults to the pool default. It cannot change"
+        default=None, description="Name of a pool in storage.pools. Defaults to the one named default. It cannot change"
     )
 
 
@@ -400,7 +400,7 @@ class Storage(Daemon):
         default=[Pool(name=DEFAULT_POOL)],
         max_length=16,
         description="The pools from which StorageClasses choose. Each disk belongs to one. The list must include the "
-        "pool default",
+        "one named default",
         json_schema_extra={
             "default": [{"name": DEFAULT_POOL, "local": False}],
             "x-kubernetes-list-type": "map",

@@ -46,8 +46,8 @@ class ObjectServer(Daemon):
     )
     pool: POOL_NAME | None = Field(
         default=None,
-        description="Pool of the volume. Defaults to the pool default. A change applies only to stores that are added "
-        "afterwards",
+        description="Pool of the volume. Defaults to the one named default. A change applies only to stores that are "
+        "added afterwards",
     )
     size: SIZE = Field(
         default="10Gi",

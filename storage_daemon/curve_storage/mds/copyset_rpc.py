@@ -84,6 +84,7 @@ class CopysetCaller:
         self._transport = transport
         self._locate = locate
         self._clock = clock
+        # By the ID of a local pool. All other pools share the key 0.
         self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_CONCURRENT_CALLS))
         # Leader transfers have their own limit, so that they never delay fencing.
         self._handovers = asyncio.Semaphore(MAX_CONCURRENT_CALLS)

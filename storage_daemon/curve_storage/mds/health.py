@@ -217,6 +217,6 @@ def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:
             "clock_wrong",
             f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. I/O "
             "is not affected, but each machine validates certificates with its own clock. " + remedy("clock_wrong"),
-            # This is 0 unless the machine has only local disks.
+            # A machine with only local disks affects no other pool. Any other disk makes this 0.
             pool_id=min((local_pool_id(context, each.id) for each in disks), default=0),
         )

@@ -182,7 +182,7 @@ def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE)
 def create_pool(
     name: Annotated[str, typer.Argument(help="Name of the pool.")],
     replicas: Annotated[
-        int, typer.Option(help="Number of replicas of each chunk. 0 means 3, or 1 if it is local.")
+        int, typer.Option(help="Number of replicas of each chunk. 0 means 3, or 1 in a local pool.")
     ] = 0,
     copysets: Annotated[
         int, typer.Option(help="Fixed number of copysets. With 0, it grows with the number of chunkservers.")
