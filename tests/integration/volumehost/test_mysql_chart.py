@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.volumehost.test_postgres_chart import wait
+from tests.integration.volumehost.polling import wait, wait_for_data
 from tests.support.certificates import Authority
 from tests.support.chart_objects import CHARTS
 from tests.support.control_plane import ControlPlane, program
@@ -29,7 +29,9 @@ def is_ready(pod: LocalPod) -> bool:
 
 
 def await_rows(count: int, *pods: LocalPod) -> None:
-    wait(lambda: all(is_ready(pod) and sql(pod, "CALL count_rows") == str(count) for pod in pods), f"{count} rows")
+    wait_for_data(
+        lambda: all(is_ready(pod) and sql(pod, "CALL count_rows") == str(count) for pod in pods), f"{count} rows"
+    )
 
 
 def test_lost_volumes_are_copied_from_the_server_with_the_latest_data(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -17,7 +17,8 @@ import pytest
 
 from bench.harness import postgresql
 from curve_storage.units import GiB
-from tests.integration.volumehost.conftest import Node, until
+from tests.integration.volumehost.conftest import Node
+from tests.integration.volumehost.polling import wait, wait_for_data
 from tests.support.certificates import Authority
 from tests.support.chart_objects import CHARTS
 from tests.support.control_plane import ControlPlane, program
@@ -25,11 +26,6 @@ from tests.support.local_pods import LocalPod, private_network
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 INSTALL = ("install", "pg", str(CHARTS / "curve-postgres"), "--set=image.registry=registry.example.com", "--no-hooks")
-
-
-def wait(check: Callable[[], Any], what: str, seconds: float = 180) -> Any:
-    """Like `until`, for checks that start a process."""
-    return until(lambda: check() or time.sleep(1), what, seconds)
 
 
 class Database:
@@ -146,7 +142,7 @@ def test_primary_is_replaced_when_its_volume_hangs_or_is_lost(database: Database
     former.process.wait(60)
     former.start()
     database.await_standbys()
-    wait(lambda: database.has_all_commits(former), "the former primary has caught up")
+    wait_for_data(lambda: database.has_all_commits(former), "the former primary has caught up")
 
     # The empty member has the name of the one that still holds the leader lock.
     lost = database.primary()
@@ -154,7 +150,7 @@ def test_primary_is_replaced_when_its_volume_hangs_or_is_lost(database: Database
     empty = database.start_with_new_volume(lost.name)
     wait(database.commit, "writes resume")
     assert database.primary() is not empty and database.has_all_commits()
-    wait(lambda: database.has_all_commits(empty), "the empty member has copied the data")
+    wait_for_data(lambda: database.has_all_commits(empty), "the empty member has copied the data")
 
 
 def test_primary_stays_when_a_failover_would_not_help(database: Database) -> None:

@@ -323,6 +323,7 @@ def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes() -> None:
                 stored[offset] = step.to_bytes(4) * (size // 4)
                 await device.write(offset, stored[offset])
             has_crashed, left = left <= 0, 0
+            assert has_crashed or step > 1, "the disk operations are not being counted"
             for offset, data in stored.items():
                 assert bytes(await device.read(offset, len(data))) == data, f"step {step}, offset {offset}"
             # Checkpoints and new WAL segments make some rounds longer than others.
