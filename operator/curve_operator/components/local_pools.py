@@ -15,7 +15,7 @@ from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progr
 from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, pod_failure, ready_since
-from curve_operator.model.placement import Slot
+from curve_operator.model.placement import Slot, tolerates_taints
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
@@ -94,9 +94,11 @@ def _plan_rollout(
     running = {name for name in live if _is_running(context, name)}
     # Other nodes could not start a new pod. They get their turn when they are back.
     usable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
-    outdated = sorted(
-        name for name in running if nodes[name] in usable and template_hash(live[name]) != template_hash(desired[name])
-    )
+    tolerations = context.settings.storage.pods.tolerations
+    tainted = usable - {node.name for node in observed.nodes if tolerates_taints(node, tolerations)}
+    usable -= tainted
+    changed = [name for name in running if template_hash(live[name]) != template_hash(desired[name])]
+    outdated = sorted(name for name in changed if nodes[name] in usable)
     starting = sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT)
     failed = {nodes[name] for name in restarted} & usable
     working = ({nodes[name] for name in running} & usable) - failed
@@ -116,6 +118,11 @@ def _plan_rollout(
         plan.updating = True
         left = f"{len({*outdated, *starting})} local chunkserver(s) to restart with new settings"
         plan.wait_for(f"{left}: {blocker}" if blocker else left)
+    if skipped := sorted(tainted & {nodes[name] for name in changed}):
+        plan.wait_for(
+            f"spec.storage.placement to tolerate the taints of {names.abbreviate(skipped)}: the local chunkservers "
+            "there cannot restart with new settings"
+        )
     for name, manifest in desired.items():
         manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
         # Only the actions are shared, so that the cluster does not wait for a chunkserver that is down.

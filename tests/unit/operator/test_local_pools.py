@@ -139,6 +139,14 @@ def test_upgrade_passes_a_chunkserver_that_does_not_return_and_a_cordoned_node(w
     assert (world.status().phase, world.status().waiting_for) == ("Ready", [])
 
 
+def test_chunkserver_is_not_restarted_while_a_taint_would_keep_its_new_pod_away(world: World) -> None:
+    world.nodes[1] = replace(world.nodes[1], taints=({"key": "dedicated", "effect": "NoSchedule"},))
+    assert upgrade(world, "curve:2")[-3:] == [[LOCAL[0]], [LOCAL[2]], [LOCAL[3]]]
+    assert world.status().phase == "Ready" and "taints of n1" in world.status().waiting_for[0]
+    world.resource["spec"]["storage"]["placement"] = {"tolerations": [{"key": "dedicated", "operator": "Exists"}]}
+    assert [LOCAL[1]] in upgrade(world, "curve:2") and not world.status().waiting_for
+
+
 @pytest.mark.parametrize(("lost", "survivors"), [(0, 2), (2, 1)])
 def test_bad_images_stop_the_rollout_until_a_good_one_follows(world: World, lost: int, survivors: int) -> None:
     for name in LOCAL[:lost]:
