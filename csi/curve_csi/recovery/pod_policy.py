@@ -102,13 +102,19 @@ def summarize_pod(
     foreign = [
         each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _NODE_LOCAL_VOLUME_TYPES - _CLAIMS
     ]
+    # A replacement pod gets new ephemeral volumes, so a local one does not tie it to the node.
+    ephemeral = {
+        f"{metadata['name']}-{each['name']}" for each in pod["spec"].get("volumes") or [] if "ephemeral" in each
+    }
     for volume in volumes:
-        source = (volume or {}).get("spec", {}).get("csi", {"driver": ""})
+        spec = (volume or {}).get("spec", {})
+        source = spec.get("csi", {"driver": ""})
         with suppress(CurveError):
             if source["driver"] == drivers.get("block"):
                 if (block := block_id.parse(source["volumeHandle"])).cluster == cluster:
                     numbers.add(block.number)
-                    pools.add(block.pool)
+                    if spec.get("claimRef", {}).get("name") not in ephemeral:
+                        pools.add(block.pool)
                     continue
             elif source["driver"] == drivers.get("fs"):
                 names.add(fs_id.parse(source["volumeHandle"]).filesystem)

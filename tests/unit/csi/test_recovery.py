@@ -56,6 +56,8 @@ def volume(driver: str, handle: str) -> dict[str, Any]:
 
 
 BLOCK, SHARED = volume("block.test", "1.c.default.a"), volume("fs.test", "1.c/shared/tree")
+SCRATCH = volume("block.test", "1.c.local@n1.b")
+SCRATCH["spec"]["claimRef"] = {"name": "p-scratch"}
 
 
 def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status: Any = None, **spec: Any) -> Any:
@@ -75,6 +77,8 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
         (read(BLOCK, SHARED), ""),
         (read(BLOCK, owner="StrimziPodSet"), ""),
         (read(BLOCK, volume("block.test", "1.c.local@n1.b"), ending=True), "curve pool abandon local@n1"),
+        (read(BLOCK, SCRATCH, inline={"name": "scratch", "ephemeral": {}}), ""),
+        (read(BLOCK, SCRATCH, inline={"name": "other", "ephemeral": {}}), "its local volume"),
         (read(BLOCK, owner=""), "no owner"),
         (read(BLOCK, owner="", ending=True), ""),
         (read(SHARED, owner="DaemonSet", ending=True), "belongs to this node"),
