@@ -45,6 +45,7 @@ SHARED = "shared"
 """The key of the publish context that holds the kind of write ownership. It is missing unless the volume is shared."""
 _CAPACITY_MAX_AGE_SECONDS = 2.0
 """The provisioner asks for the capacity of every node and class in turn. Those calls share one list of the pools."""
+_UNLIMITED_BYTES = 1 << 60
 _SHARING = {
     "": mds.SHARING_NONE,
     parameters.AUTOMATIC: mds.SHARING_AUTOMATIC,
@@ -137,8 +138,10 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         placement.refuse_sharing(request.volume_capabilities)
         name, node = wanted.pool, placement.selected_node(request.accessibility_requirements, self._backend.driver)
         has_begun = self._sources.is_copying(wanted.path)
+        may_be_copying = request.HasField("volume_content_source") and not has_begun
+        staged = await self._sources.find_local_copy(wanted.path) if may_be_copying else None
         with suppress(NotFound):
-            existing = await self._backend.get_by_path(wanted.path)
+            existing = staged or await self._backend.get_by_path(wanted.path)
             has_begun, node = True, split_pool_name(existing.pool)[1] or node
         if not has_begun:
             placement.require_usable(pools, name, node)
@@ -302,9 +305,14 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         usable = placement.usable_pools(pools, pool, node)
         if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
+        largest = max((each.largest_volume for each in usable), default=0)
+        # No node is better than another for a replicated pool, and only the MDS knows whether a request fits: a PVC
+        # that is restored in place of a deleted one takes over its space.
+        if node and pool in pools:
+            largest = _UNLIMITED_BYTES
         return csi.GetCapacityResponse(
             available_capacity=sum(each.left for each in usable),
-            maximum_volume_size=Int64Value(value=max((each.largest_volume for each in usable), default=0)),
+            maximum_volume_size=Int64Value(value=largest),
             minimum_volume_size=Int64Value(value=sizes.MINIMUM),
         )
 

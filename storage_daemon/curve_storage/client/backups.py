@@ -21,6 +21,8 @@ from curve_storage.rpc.mds_client import MdsClient
 
 RESERVED_LABEL = "snapshotclone.reserved"
 """The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""
+STAGING_DIRECTORY = "/clone"
+"""The MDS directory of the volumes that are being copied or restored. Each is named after the ID of its task."""
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _POLL_SECONDS = 0.25
 _OUTAGE_SECONDS = 120.0

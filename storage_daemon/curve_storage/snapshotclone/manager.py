@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from curve_storage import sector_size
-from curve_storage.client.backups import name_tag, reserved_name, to_exception
+from curve_storage.client.backups import STAGING_DIRECTORY, name_tag, reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
@@ -36,7 +36,7 @@ from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.runner import TaskRunner
 from curve_storage.snapshotclone.tasks import DELETE_SNAPSHOT, TargetVolume, Task, TaskError
-from curve_storage.snapshotclone.volume_steps import STAGING_DIRECTORY, get_restore_time
+from curve_storage.snapshotclone.volume_steps import get_restore_time
 from curve_storage.units import format_size
 
 _MAX_NAME_BYTES = 255

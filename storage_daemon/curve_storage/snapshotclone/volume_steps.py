@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, suppress
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.backups import STAGING_DIRECTORY
 from curve_storage.errors import (
     Aborted,
     Corruption,
@@ -31,7 +32,6 @@ from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, P
 from curve_storage.snapshotclone.tasks import Task
 from curve_storage.units import CHUNK_SIZE, KiB
 
-STAGING_DIRECTORY = "/clone"
 _NODE_PREFIX = "snapshotclone:"
 """The start of the node names to which staged volumes are attached. No real node has a colon in its name."""
 _ZEROS = bytes(64 * KiB)

@@ -18,6 +18,7 @@ from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.interceptor import CsiInterceptor
+from curve_csi.spec.topology import node_key
 from curve_storage.clock import ManualClock
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.leader_term import LeaderTerm
@@ -121,6 +122,14 @@ async def test_get_capacity_reports_largest_volume_that_can_be_created(
             assert largest == int(100 * over_provisioning - 7) * GiB
             await driver.create(name, largest)
     assert largest == 0
+
+
+async def test_scheduler_leaves_the_admission_to_a_replicated_pool_to_the_mds(driver: Driver) -> None:
+    """A PVC that is restored in place of a deleted one can be larger than what the pool has left."""
+    await driver.create("large", 70 * GiB)
+    request = csi.GetCapacityRequest(accessible_topology={"segments": {node_key(DRIVER): "n1"}})
+    reply = await driver.controller.GetCapacity(request)
+    assert reply.available_capacity == 30 * GiB and reply.maximum_volume_size.value >= 70 * GiB
 
 
 async def test_oversized_expansion_can_be_retried_with_smaller_size(driver: Driver) -> None:

@@ -19,8 +19,9 @@ from curve_csi.snapshots import handles, sources
 from curve_csi.snapshots.jobs import Jobs
 from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
+from curve_storage.client.backups import STAGING_DIRECTORY
 from curve_storage.errors import Corruption, FailedPrecondition, FullCopyRequired, NotFound, Unavailable
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
 
@@ -48,6 +49,22 @@ class VolumeSources:
     def is_copying(self, path: str) -> bool:
         """Return whether an earlier call has started a copy whose outcome has not been reported yet."""
         return path in self._copies
+
+    async def find_local_copy(self, path: str) -> mds.Volume | None:
+        """Return the unfinished local volume that a running copy will move to `path`, whichever controller started it.
+
+        The MDS is asked first, so that clones need the snapshotclone service only while there is such a volume.
+        """
+        request = mds.ListDirectoryRequest(path=STAGING_DIRECTORY)
+        staged: list[mds.Volume] = []
+        with suppress(NotFound):
+            staged += (await self._backend.client.namespace.ListDirectory(request, timeout=MDS_TIMEOUT)).entries
+        for volume in (each for each in staged if is_local_pool(each.pool)):
+            with suppress(NotFound):
+                task = await self._backend.backups.rpc.GetTask(backups_pb2.TaskRef(id=volume.path.rpartition("/")[2]))
+                if task.target == path and task.state == backups_pb2.STATE_RUNNING:
+                    return volume
+        return None
 
     async def create(
         self, content: csi.VolumeContentSource, target: mds.CreateVolumeRequest, sizes: csi.CapacityRange
