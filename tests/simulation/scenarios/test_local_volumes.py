@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound
 from curve_storage.mds import health
@@ -74,6 +76,21 @@ class LocalAdministrator(Administrator):
         await self.create("/local", "x...", POOL)
         await self.expect({"/local": "x...", "/replicated": "s..."})
         await self.until_healthy()
+
+    async def drain(self, chunkserver: int) -> None:
+        request = pb.SetChunkServerStateRequest(chunkserver_id=chunkserver, admin=pb.ADMIN_STATE_PENDING)
+        await self.call(self.mds.topology.SetChunkServerState, request)
+
+    async def checkpoint(self) -> None:
+        """Make the checkpoints of the local disk due, and wait for them, even across a restart."""
+        while True:
+            if self.machine.serving:
+                groups = self.machine.host.engine.groups.values()
+                if not (due := [each for each in groups if each.applied_bytes or each.checkpointing]):
+                    return
+                for group in due:
+                    group.checkpointed_at = -math.inf
+            await asyncio.sleep(0.02)
 
     def local_files(self, part: str) -> list[File]:
         return [file for path, file in self.machine.disk.files(self.machine.disk.root) if part in path]
@@ -202,8 +219,7 @@ def test_pool_grows_with_a_second_disk_and_a_drain_moves_the_data_there() -> Non
     async def scenario(admin: LocalAdministrator) -> None:
         first, second = admin.machine.host.member_id, admin.add_local_disk()
         await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
-        request = pb.SetChunkServerStateRequest(chunkserver_id=first, admin=pb.ADMIN_STATE_PENDING)
-        await admin.call(admin.mds.topology.SetChunkServerState, request)
+        await admin.drain(first)
         await admin.write("/local", "e..f")
         await admin.until("it is retired", lambda: admin.tables.chunkservers[first].admin == pb.ADMIN_STATE_RETIRED)
         admin.world.kill(admin.machine.process, power=True)
@@ -296,8 +312,16 @@ def test_iops_limit_applies() -> None:
 
 
 @pytest.mark.slow
-def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes() -> None:
-    """The large write goes to unwritten blocks, and so bypasses the WAL. No peer can make up for anything."""
+def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each round has a write that bypasses the WAL, its partial overwrite, a discard and a checkpoint."""
+    external, place = [], ExternalPayloads.place
+
+    def record_placement(*arguments: Any) -> Any:
+        if write := place(*arguments):
+            external.append(write.reference)
+        return write
+
+    monkeypatch.setattr(ExternalPayloads, "place", record_placement)
 
     async def scenario(admin: LocalAdministrator) -> None:
         machine, device, stored = admin.machine, await admin.open("/local"), dict[int, bytes]()
@@ -315,25 +339,173 @@ def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes() -> None:
                 admin.world.scheduler.later(0.001, lose_power)
             check()
 
+        async def write(offset: int, size: int) -> None:
+            block = admin.world.rng.randbytes(BLOCK_SIZE)
+            await device.write(offset, block * (size // BLOCK_SIZE))
+            stored.update(dict.fromkeys(range(offset, offset + size, BLOCK_SIZE), block))
+
         machine.disk.check = count_operation
         for step in itertools.count(1):
             left, chunk = step, (2 + step % 3) * CHUNK_SIZE
-            await device.discard(chunk, CHUNK_SIZE)
-            for offset, size in ((0, BLOCK_SIZE), (chunk, BLOCK_SIZE), (chunk + 64 * KiB, 32 * KiB)):
-                stored[offset] = step.to_bytes(4) * (size // 4)
-                await device.write(offset, stored[offset])
+            large, placed = chunk + 64 * KiB, len(external)
+            await write(0, BLOCK_SIZE)
+            await write(large, 32 * KiB)
+            assert left <= 0 or len(external) > placed, f"step {step}: the large write went to the WAL"
+            await write(large + BLOCK_SIZE, BLOCK_SIZE)
+            following = (2 + (step + 1) % 3) * CHUNK_SIZE
+            await device.discard(following, CHUNK_SIZE)
+            stored.update({offset: bytes(BLOCK_SIZE) for offset in stored if 0 <= offset - following < CHUNK_SIZE})
+            # Only a checkpoint lets the next large write into the discarded chunk.
+            await admin.checkpoint()
             has_crashed, left = left <= 0, 0
             assert has_crashed or step > 1, "the disk operations are not being counted"
-            for offset, data in stored.items():
-                assert bytes(await device.read(offset, len(data))) == data, f"step {step}, offset {offset}"
-            # Checkpoints and new WAL segments make some rounds longer than others.
             if not has_crashed:
                 admin.world.kill(machine.process, power=True)
                 admin.start(machine)
-                for offset, data in stored.items():
-                    assert bytes(await device.read(offset, len(data))) == data, f"after step {step}, offset {offset}"
-                if step >= 60:
-                    break
+            for offset, data in stored.items():
+                assert bytes(await device.read(offset, BLOCK_SIZE)) == data, f"step {step}, offset {offset}"
+            await admin.checkpoint()
+            # New WAL segments make some rounds longer than others.
+            if not has_crashed and step >= 60:
+                break
         await admin.until_healthy()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_empty_mount_point_that_stands_in_for_a_disk_gets_no_copysets() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.lose_node()
+        stand_in = admin.add_local_disk()
+        await asyncio.sleep(15)
+        number = stand_in.host.member_id
+        admin.world.kill(stand_in.process, power=False)
+        admin.start(admin.machine)
+        await asyncio.sleep(12)
+        assert not admin.tables.copysets_of.get(number)
+        await admin.expect({"/local": "abcd"})
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_pool_can_be_abandoned_if_the_target_of_a_move_is_lost_in_joint_consensus() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.drain(admin.machine.host.member_id)
+        target = admin.add_local_disk()
+        while not any(each.membership.outgoing for each in admin.machine.host.statuses()):
+            await asyncio.sleep(0.0005)
+        admin.world.kill(target.process, power=True)
+        await asyncio.sleep(10)
+        assert any("curve pool abandon" in each.message for each in admin.reasons()), admin.reasons()
+        await admin.abandon()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_drain_to_a_disk_that_fills_up_loses_nothing() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        device, first = await admin.open("/local"), admin.machine.host.member_id
+        offsets = range(2 * CHUNK_SIZE, 30 * CHUNK_SIZE, CHUNK_SIZE)
+        await admin.drain(first)
+        admin.world.pool_files, admin.world.spare_files = 10, (0,)
+        target = admin.add_local_disk()
+        while not admin.world.term().context.operations.by_target.get(first + 1):
+            await asyncio.sleep(0.01)
+        writes = asyncio.gather(*(device.write(offset, b"f" * BLOCK_SIZE) for offset in offsets))
+        await asyncio.sleep(10)
+        assert any(each.has_deferred_writes for each in target.server.copysets.by_group.values())
+        admin.world.scheduler.later(0.01, lambda: target.enlarge(60))
+        await writes
+        await admin.until("it is retired", lambda: admin.tables.chunkservers[first].admin == pb.ADMIN_STATE_RETIRED)
+        for offset in offsets:
+            assert bytes(await asyncio.wait_for(device.read(offset, BLOCK_SIZE), 10)) == b"f" * BLOCK_SIZE
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_backup_later", [False, True])
+def test_restore_keeps_the_new_volumes_of_a_disk_that_returned_after_its_abandonment(is_backup_later: bool) -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        await admin.lose_node()
+        backup = admin.back_up_metadata()
+        await admin.abandon()
+        if is_backup_later:
+            backup = admin.back_up_metadata()
+        admin.start(admin.machine)
+        await admin.check_pool_can_be_used_again()
+        restore = asyncio.ensure_future(admin.restore_metadata(backup))
+        if not is_backup_later:
+            await admin.until("it waits", lambda: "curve pool abandon" in admin.world.term().context.restore_status)
+            await admin.abandon(admin.world.term().context.restore_status.split()[-1])
+        await asyncio.wait_for(restore, 30)
+        assert admin.tables.chunkservers[admin.machine.host.member_id].admin != pb.ADMIN_STATE_RETIRED
+        await admin.expect({"/local": "x..."})
+        await admin.until_healthy()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_drains_with_power_losses_keep_acknowledged_writes() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        device, stored, rng = await admin.open("/local"), dict[int, bytes](), admin.world.rng
+
+        async def write(is_done: asyncio.Event) -> None:
+            while not is_done.is_set():
+                offset = rng.randrange(2, 6) * CHUNK_SIZE + rng.randrange(64) * 32 * KiB
+                stored[offset] = rng.randbytes(rng.choice((512, BLOCK_SIZE, 32 * KiB)))
+                await device.write(offset, stored[offset])
+                await asyncio.sleep(0.1)
+
+        async def move(source: StorageMachine) -> StorageMachine:
+            number, seen, is_done = source.host.member_id, set(), asyncio.Event()
+            await admin.drain(number)
+            target, writer = admin.add_local_disk(), asyncio.ensure_future(write(is_done))
+            while admin.tables.copysets_of.get(number):
+                await asyncio.sleep(0.002)
+                if source.serving and (new := {(s.group, s.membership) for s in source.host.statuses()} - seen):
+                    seen |= new
+                    await asyncio.sleep(rng.choice((0, 0.002, 0.02)))
+                    for machine in rng.sample((source, target), rng.randint(1, 2)):
+                        if machine.process.alive:
+                            admin.world.kill(machine.process, power=True)
+                            admin.start(machine)
+            admin.world.kill(source.process, power=True)
+            is_done.set()
+            await writer
+            return target
+
+        for _ in range(3):
+            admin.machine = await asyncio.wait_for(move(admin.machine), 200)
+            for offset, data in stored.items():
+                assert bytes(await device.read(offset, len(data))) == data, f"offset {offset}"
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("later_writes", [0, 150], ids=["from_log", "from_snapshot"])
+def test_bad_block_does_not_stop_a_drain(later_writes: int) -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        first, device = admin.machine.host.member_id, await admin.open("/local")
+        await device.write(3 * CHUNK_SIZE, b"z" * 32 * KiB)
+        for _ in range(later_writes):
+            await device.write(3 * CHUNK_SIZE + 64 * KiB, bytes(32 * KiB))
+        # The leader would otherwise send the intact copy in its memory.
+        admin.world.kill(admin.machine.process, power=True)
+        admin.start(admin.machine)
+        for file in admin.local_files("chunk_"):
+            if file.read(DATA_START, 1) == b"z":
+                file.flip(DATA_START, 0)
+        await admin.drain(first)
+        admin.add_local_disk()
+        await admin.until("it is retired", lambda: admin.tables.chunkservers[first].admin == pb.ADMIN_STATE_RETIRED)
+        assert bytes(await device.read(3 * CHUNK_SIZE + BLOCK_SIZE, BLOCK_SIZE)) == b"z" * BLOCK_SIZE
+        with pytest.raises(Corruption):
+            await asyncio.wait_for(device.read(3 * CHUNK_SIZE, BLOCK_SIZE), 5)
 
     run(scenario)

@@ -141,9 +141,12 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._topology.record_disk_failure(chunkserver, beat)
-        # A disk that has deleted the replicas of its abandoned pool has shown that it works.
-        if record.may_return and full and not replicas and beat.disk is not DiskState.ERROR:
-            record = await self._topology.readmit(chunkserver)
+        # A disk that has deleted the replicas of its abandoned pool has shown that it works. After a restore of the
+        # metadata, it may already have those of a later pool.
+        if record.may_return and full and beat.disk is not DiskState.ERROR:
+            pools = (*context.tables.pools.values(), *context.tables.deleted_pools.values())
+            if {pool.id for pool in pools if pool.deleting}.isdisjoint(key[0] for key, _ in replicas):
+                record = await self._topology.readmit(chunkserver)
         await self._store_memberships(chunkserver, [key for key, _ in replicas])
         reply = HeartbeatResult(
             want_full=not state.has_full_report,

@@ -84,6 +84,11 @@ async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
     usable = [node for node in serving if node.writable and load[node.id] < max_load]
     if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
         return 0
+    # While a disk is not mounted, its empty mount point registers as another one. Both count as online for a moment,
+    # and nothing could rebuild a local copyset on the one that is gone.
+    states = [context.monitor.servers[node.id] for node in serving]
+    if pool.is_local and min(each.last_seen for each in states) < max(each.online_since for each in states):
+        return 0
     # Replicas would share one machine permanently if they were placed there while another is restarting.
     machines = {node.server for node in nodes if not node.offline and not node.draining}
     if len({node.server for node in usable}) < min(pool.replicas, len(machines)):

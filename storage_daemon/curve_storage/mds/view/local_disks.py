@@ -6,7 +6,9 @@ pools may therefore wait for it.
 
 from __future__ import annotations
 
-from curve_storage.mds.state.records import PoolRecord
+from msgspec.structs import replace
+
+from curve_storage.mds.state.records import CopysetRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState
 
@@ -26,11 +28,22 @@ def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now:
     pool, record = tables.pools.get(key[0]), tables.copysets.get(key)
     if pool is None or record is None or not pool.is_local:
         return ""
+    record = replace(record, members=_find_voters(monitor, record))
     for member in record.members:
         if failure := describe_failure(monitor, member, now):
             return f"chunkserver {member} {failure}"
     lost = monitor.lost(record, now)
     return f"chunkserver {min(lost)} has a corrupt or missing replica" if lost else ""
+
+
+def _find_voters(monitor: ClusterMonitor, record: CopysetRecord) -> tuple[int, ...]:
+    """Return the recorded members, and the target of a move that has gone too far to continue without it."""
+    voters = set(record.members)
+    for state in filter(None, map(monitor.servers.get, record.members)):
+        replica = state.replicas.get((record.pool, record.id))
+        if replica is not None and replica.epoch >= record.epoch:
+            voters.update(replica.voters)
+    return tuple(sorted(voters))
 
 
 def describe_pool_losses(tables: Tables, monitor: ClusterMonitor, pool: PoolRecord, now: float) -> str:
