@@ -43,7 +43,7 @@ mount --bind -o ro "$patroni" opt/patroni
 mount --bind /dev dev
 mount -t tmpfs shm dev/shm
 mount -t proc proc proc
-mount --bind "$volume" data
+mount --rbind "$volume" data
 exec chroot . setpriv --reuid=postgres --regid=postgres --clear-groups --pdeathsig=KILL "$@"
 """
 

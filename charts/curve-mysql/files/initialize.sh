@@ -66,21 +66,39 @@ last_transaction() {
   echo "${position:-0}"
 }
 
-initialize_source() {
-  local number=0 highest=0 latest='' replica last
-  while ((number < $(< /etc/replicas/count))); do
+# Sets `latest` to the most advanced of the $1 replicas, if any has data. Fails while the choice is uncertain.
+find_latest_replica() {
+  local number replica last beat highest=0 latest_beat=0 newest_beat=0 newest
+  local heartbeat='SELECT COALESCE(FLOOR(UNIX_TIMESTAMP(MAX(ts))), 0) FROM heartbeat.heartbeat'
+  latest=
+  for ((number = 0; number < $1; number++)); do
     replica=${SOURCE%-source}-replica-$number.$PEERS
-    if ! last=$(last_transaction "$replica"); then
-      report "cannot start the source yet: its volume is empty, and ${replica%%.*}, which may have the data, has not" \
-        "reported its position. Start that replica, or delete its PVC and pod if its volume is lost too"
-      sleep 3
+    if last=$(last_transaction "$replica") && ((last == 0)); then
       continue
     fi
-    if ((last > highest)); then
-      highest=$last latest=$replica
+    if [ -z "$last" ] || ! beat=$(query "$replica" "$heartbeat"); then
+      report "cannot start the source yet: its volume is empty, and ${replica%%.*}, which may have the data, has not" \
+        "reported its position. Start that replica, or delete its PVC and pod if its volume is lost too"
+      return 1
     fi
-    number=$((number + 1))
+    if ((last > highest)); then
+      highest=$last latest=$replica latest_beat=$beat
+    fi
+    if ((beat > newest_beat)); then
+      newest=$replica newest_beat=$beat
+    fi
   done
+  # Numbers are reused after a restore of the source, so a replica that it refused can have the highest one.
+  if ((newest_beat > latest_beat)); then
+    report "cannot start the source yet: its volume is empty, and the replicas differ. ${latest%%.*} has the most" \
+      "transactions, but ${newest%%.*} has more recent ones. Delete the PVC and pod of the one that you do not want"
+    return 1
+  fi
+}
+
+initialize_source() {
+  local latest count
+  until count=$(cat /etc/replicas/count) && find_latest_replica "$count"; do sleep 3; done
   if [ "$latest" ]; then
     start_server
     copy_from "$latest"

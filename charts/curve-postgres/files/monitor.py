@@ -63,8 +63,20 @@ class WriteHistory:
         return "steady" if is_steady else "unsteady"
 
 
+def find_disk_waits() -> set[tuple[str, str]]:
+    """Identify each uninterruptible wait in the container by its process and that process's number of waits so far."""
+    waits = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):
+            status = Path(f"/proc/{pid}/status").read_text(errors="replace")
+            if found := re.search(r"\nState:\sD.*\nvoluntary_ctxt_switches:\s(\d+)", status, re.DOTALL):
+                waits.add((pid, found[1]))
+    return waits
+
+
 def probe_volume(history: WriteHistory) -> None:
     """Write to a file forever. A commit would also wait for standbys, locks and free connections."""
+    waiting_since: dict[tuple[str, str], float] = {}
     while True:
         try:
             descriptor = os.open("/data/write-probe", os.O_WRONLY | os.O_CREAT | os.O_SYNC, 0o600)
@@ -72,7 +84,11 @@ def probe_volume(history: WriteHistory) -> None:
                 os.write(descriptor, bytes(4096))
             finally:
                 os.close(descriptor)
-            history.record_write(time.monotonic())
+            # A volume spans several disks, so the WAL can hang while this file works. The whole volume is known to
+            # have worked only until the oldest wait began.
+            now = time.monotonic()
+            waiting_since = {wait: waiting_since.get(wait, now) for wait in find_disk_waits()}
+            history.record_write(min(waiting_since.values(), default=now))
         except OSError as error:
             print(f"The write probe failed: {error}", flush=True)
             # The standbys have the same data, so a failover would not help.
@@ -128,7 +144,7 @@ def main() -> None:
     while True:
         time.sleep(1)
         if history.state(time.monotonic()) == "hung":
-            print(f"The volume has completed no write for {timeout_seconds} s. Run `curve status`.", flush=True)
+            print(f"The volume has left a request unanswered for {timeout_seconds} s. Run `curve status`.", flush=True)
             # A separate program needs memory for Patroni's modules, and watches Kubernetes, only while it runs.
             with suppress(OSError):
                 subprocess.run([sys.executable, "/etc/patroni/step-down.py", str(os.getppid())], check=False)

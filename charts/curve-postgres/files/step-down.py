@@ -57,6 +57,7 @@ if fetch_volume_state(config["kubernetes"]["pod_ip"]) == "hung":
     try:
         # Stopped processes acknowledge nothing. Killing them first would end the container, including this program.
         signal_member(signal.SIGSTOP)
+        # Patroni releases only this member's own lock, and only if it has not changed since it was read.
         # Patroni's last renewal can cause a conflict. If all attempts fail, the lock expires.
         for _ in range(3):
             if dcs.delete_leader(dcs.get_cluster().leader):

@@ -84,3 +84,14 @@ def test_lost_volumes_are_copied_from_the_server_with_the_latest_data(tmp_path_f
         await_rows(3, *pods)
         beat = sql(source, "SELECT now(6)")
         wait(lambda: sql(copy, f"SELECT ts > '{beat}' FROM heartbeat.heartbeat") == "1", "the heartbeat continues")
+
+        # Like a replica that a restored source has refused, this one has the highest number but lacks the last row.
+        assert sql(copy, "STOP SLAVE; SET gtid_seq_no = 1000000; DELETE FROM t") == ""
+        assert sql(source, "DO SLEEP(3); INSERT INTO t VALUES (4)") == ""
+        await_rows(4, latest)
+        source.kill()
+        source = start_empty(source.name)
+        wait(lambda: "db-replica-1 has more recent ones" in source.log(), "the source refuses to choose")
+        copy.kill()
+        start_empty(copy.name)
+        await_rows(4, source)

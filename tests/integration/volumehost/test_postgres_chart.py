@@ -63,6 +63,17 @@ class Database:
         self._password = pod.secret("pg")["app-password"]
         return pod
 
+    def move_wal_to_new_volume(self, pod: LocalPod) -> int:
+        """Move the WAL of a stopped member, and return the ID of the new volume's data process."""
+        number, wal, mount = 100, pod.volume / "postgres/pg_wal", pod.volume / "wal"
+        self._node.create(number, GiB)
+        self._node.format_and_mount(self._node.attach(number).device, mount)
+        subprocess.run(["mv", wal, mount], check=True)
+        wal.symlink_to("../wal/pg_wal")
+        pid = self._node.one(number).pid
+        assert pid
+        return pid
+
     def await_standbys(self, voters: int = 2) -> None:
         field = ".metadata.annotations.sync_standby"
         wait(lambda: self._endpoints("pg-sync", field).count("pg-") >= voters, "the standbys vote")
@@ -214,6 +225,22 @@ def test_single_member_waits_for_its_hung_volume_and_a_full_one_does_not_count_a
     os.truncate(pod.volume / "write-probe", 0)
     wait(lambda: pod.log().count("The write probe failed: [Errno 28]") > 6, "the probe finds no space")
     assert fetch(pod, "/volume") != "hung"
+
+
+def test_hang_of_only_the_wal_is_detected(database: Database) -> None:
+    database.install(1, "--set=failover.writeTimeoutSeconds=10")
+    (pod,) = database.pods
+    pod.kill()
+    data_process = database.move_wal_to_new_volume(pod)
+    pod.start()
+    wait(lambda: database.commit() and fetch(pod, "/volume") == "steady", "the volume works")
+    os.kill(data_process, signal.SIGSTOP)
+    try:
+        assert not database.commit()
+        wait(lambda: fetch(pod, "/volume") == "hung", "the hang is detected")
+    finally:
+        os.kill(data_process, signal.SIGCONT)
+    wait(lambda: database.commit() and fetch(pod, "/volume") == "steady", "the volume works again")
 
 
 def test_old_state_with_new_volumes_fails_with_a_remedy_that_works(database: Database) -> None:
