@@ -390,6 +390,44 @@ def test_empty_mount_point_that_stands_in_for_a_disk_gets_no_copysets() -> None:
 
 
 @pytest.mark.slow
+def test_drain_moves_no_data_to_the_empty_mount_point_of_another_disk() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        first, second = admin.machine.host.member_id, admin.add_local_disk()
+        await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
+        await admin.until_healthy()
+        admin.world.kill(second.process, power=True)
+        stand_in = admin.add_local_disk()
+        await admin.drain(first)
+        await asyncio.sleep(15)
+        assert not admin.tables.copysets_of.get(stand_in.host.member_id)
+        admin.world.kill(stand_in.process, power=False)
+        admin.start(second)
+        await admin.until("it is empty", lambda: not admin.tables.copysets_of.get(first))
+        await admin.expect({"/local": "abcd"})
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_volume_without_data_on_the_lost_disk_can_be_saved_before_the_pool_is_abandoned() -> None:
+    async def scenario(admin: LocalAdministrator) -> None:
+        service, second = await BackupService.start(admin), admin.add_local_disk()
+        await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
+        await asyncio.sleep(5)
+        admin.world.kill(second.process, power=True)
+        await admin.expect_local_fault("has sent no heartbeat")
+        await admin.create("/spared", "ebcd", POOL)
+        assert not any("/spared" in each.message for each in admin.reasons())
+        backup = await service.back_up("/spared")
+        await admin.abandon()
+        await admin.create_local_pool()
+        await service.finish((await service.manager.restore(backup, TargetVolume(path="/back", pool=POOL))).id)
+        await admin.expect({"/back": "ebcd"})
+
+    run(scenario)
+
+
+@pytest.mark.slow
 def test_pool_can_be_abandoned_if_the_target_of_a_move_is_lost_in_joint_consensus() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.drain(admin.machine.host.member_id)

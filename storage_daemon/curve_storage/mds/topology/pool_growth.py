@@ -22,6 +22,7 @@ from curve_storage.mds.state.records import BLOCK, CopysetRecord, Place, PoolRec
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import placement
 from curve_storage.mds.view.builder import READWRITE, build_chunkserver_view
+from curve_storage.mds.view.local_disks import may_be_mount_point
 from curve_storage.mds.view.model import ChunkServerView, shares_of
 from curve_storage.pool_names import is_local_pool
 
@@ -84,10 +85,7 @@ async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
     usable = [node for node in serving if node.writable and load[node.id] < max_load]
     if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
         return 0
-    # While a disk is not mounted, its empty mount point registers as another one. Both count as online for a moment,
-    # and nothing could rebuild a local copyset on the one that is gone.
-    states = [context.monitor.servers[node.id] for node in serving]
-    if pool.is_local and min(each.last_seen for each in states) < max(each.online_since for each in states):
+    if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
         return 0
     # Replicas would share one machine permanently if they were placed there while another is restarting.
     machines = {node.server for node in nodes if not node.offline and not node.draining}

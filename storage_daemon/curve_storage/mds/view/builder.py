@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.local_disks import may_be_mount_point
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, placement_rules
 from curve_storage.mds.view.operations import ChangeState, Operations
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ServerReport
@@ -32,7 +33,8 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         online=online is OnlineState.ONLINE and state is not None,
         offline=online is OnlineState.OFFLINE or record.admin == RETIRED,
         draining=record.admin != READWRITE or disk is DiskState.ERROR,
-        writable=disk in (DiskState.NORMAL, DiskState.FORMATTING),
+        writable=disk in (DiskState.NORMAL, DiskState.FORMATTING)
+        and not may_be_mount_point(tables, monitor, chunkserver, now),
         warmed_up=monitor.is_warmed_up(chunkserver, now),
         free=beat.capacity - beat.used if beat.capacity else None,
         capacity=beat.capacity or record.capacity or None,

@@ -23,6 +23,24 @@ def describe_failure(monitor: ClusterMonitor, disk: int, now: float) -> str:
     return ""
 
 
+def may_be_mount_point(tables: Tables, monitor: ClusterMonitor, disk: int, now: float) -> bool:
+    """Return whether an empty local disk has not been seen running beside all the disks that hold its pool.
+
+    While a disk is not mounted, its empty mount point registers as another one. Data that is moved there disappears
+    when the disk is mounted again. Both count as online for a moment, so their heartbeats must overlap too.
+    """
+    record, own = tables.chunkservers[disk], monitor.servers.get(disk)
+    if tables.copysets_of.get(disk) or not record.is_local or (pool := tables.pool_named(record.pool)) is None:
+        return False
+    for member in tables.members_in.get(pool.id, ()):
+        other = monitor.servers.get(member)
+        if own is None or other is None or monitor.online(member, now) is not OnlineState.ONLINE:
+            return True
+        if min(own.last_seen, other.last_seen) < max(own.online_since, other.online_since):
+            return True
+    return False
+
+
 def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now: float) -> str:
     """Return what has happened to the replica of a local copyset, or "" if it is intact or the pool is not local."""
     pool, record = tables.pools.get(key[0]), tables.copysets.get(key)
