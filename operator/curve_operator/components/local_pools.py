@@ -7,6 +7,7 @@ restart of its chunkserver pauses those volumes, so these restarts come last. `p
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 
 from curve_operator import names
@@ -73,10 +74,52 @@ def _plan_budget(context: PlanContext, plan: Plan) -> None:
         plan_objects(plan, [budget], observed.get)
 
 
-def _plan_rollout(
-    context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
-) -> None:
-    """Plan the StatefulSets, and restart the running chunkservers one node at a time.
+@dataclass(frozen=True)
+class _Rollout:
+    """How far the local chunkservers are in getting new settings.
+
+    Attributes:
+        nodes: The node of each chunkserver.
+        running: The chunkservers that are up.
+        restarted: The time of the restart of those that have not recovered from it.
+        starting: Those of `restarted` that are still waited for.
+        outdated: The running chunkservers that need a restart and can have one.
+        usable_nodes: The nodes that can start a new pod. The others get their turn when they are back.
+        tainted_nodes: The nodes on which only a taint prevents a necessary restart.
+    """
+
+    nodes: Mapping[str, str]
+    running: set[str]
+    restarted: dict[str, str]
+    starting: list[str]
+    outdated: list[str]
+    usable_nodes: set[str]
+    tainted_nodes: list[str]
+
+    def find_blocker(self) -> str:
+        """Return why earlier restarts keep the next node from its turn, or "" if they do not."""
+        if self.starting:
+            return f"{self.starting[0]} must be ready first"
+        failed = {self.nodes[name] for name in self.restarted} & self.usable_nodes
+        working = ({self.nodes[name] for name in self.running} & self.usable_nodes) - failed
+        if len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
+            return (
+                f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the "
+                "change, repair them, or cordon those nodes to go on without them"
+            )
+        return ""
+
+    def choose_restarts(self, *, is_blocked: bool) -> set[str]:
+        """Return the chunkservers to restart now."""
+        # A chunkserver that has not recovered gets newer settings at once, because they may be the fix.
+        unrecovered = {name for name in self.outdated if name in self.restarted}
+        if unrecovered or is_blocked:
+            return unrecovered
+        return {name for name in self.outdated if self.nodes[name] == self.nodes[self.outdated[0]]}
+
+
+def _observe_rollout(context: PlanContext, desired: Mapping[str, Manifest], retired: set[str]) -> _Rollout:
+    """Compare the StatefulSets with the desired ones.
 
     A StatefulSet has an annotation from its restart until it serves again. That tells a chunkserver that the new
     settings may have broken from one that was down before.
@@ -92,37 +135,43 @@ def _plan_rollout(
         and not _has_recovered(context, name)
     }
     running = {name for name in live if _is_running(context, name)}
-    # Other nodes could not start a new pod. They get their turn when they are back.
-    usable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
-    tolerations = context.settings.storage.pods.tolerations
-    tainted = usable - {node.name for node in observed.nodes if tolerates_taints(node, tolerations)}
-    usable -= tainted
     changed = [name for name in running if template_hash(live[name]) != template_hash(desired[name])]
-    outdated = sorted(name for name in changed if nodes[name] in usable)
-    starting = sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT)
-    failed = {nodes[name] for name in restarted} & usable
-    working = ({nodes[name] for name in running} & usable) - failed
-    if starting:
-        blocker = f"{starting[0]} must be ready first"
-    elif len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
-        blocker = (
-            f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the change, "
-            "repair them, or cordon those nodes to go on without them"
-        )
-    # A chunkserver that has not recovered gets newer settings at once, because they may be the fix.
-    due = {name for name in outdated if name in restarted}
-    if not due and not blocker:
-        due = {name for name in outdated if nodes[name] == nodes[outdated[0]]}
-    restarted |= dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
-    if outdated or starting:
+
+    tolerations = context.settings.storage.pods.tolerations
+    schedulable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
+    usable = schedulable & {node.name for node in observed.nodes if tolerates_taints(node, tolerations)}
+    return _Rollout(
+        nodes=nodes,
+        running=running,
+        restarted=restarted,
+        starting=sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT),
+        outdated=sorted(name for name in changed if nodes[name] in usable),
+        usable_nodes=usable,
+        tainted_nodes=sorted((schedulable - usable) & {nodes[name] for name in changed}),
+    )
+
+
+def _report_rollout(plan: Plan, rollout: _Rollout, blocker: str) -> None:
+    if unfinished := {*rollout.outdated, *rollout.starting}:
         plan.updating = True
-        left = f"{len({*outdated, *starting})} local chunkserver(s) to restart with new settings"
+        left = f"{len(unfinished)} local chunkserver(s) to restart with new settings"
         plan.wait_for(f"{left}: {blocker}" if blocker else left)
-    if skipped := sorted(tainted & {nodes[name] for name in changed}):
+    if rollout.tainted_nodes:
         plan.wait_for(
-            f"spec.storage.placement to tolerate the taints of {names.abbreviate(skipped)}: the local chunkservers "
-            "there cannot restart with new settings"
+            f"spec.storage.placement to tolerate the taints of {names.abbreviate(rollout.tainted_nodes)}: the local "
+            "chunkservers there cannot restart with new settings"
         )
+
+
+def _plan_rollout(
+    context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
+) -> None:
+    """Plan the StatefulSets, and restart the running chunkservers one node at a time."""
+    observed, rollout = context.observed, _observe_rollout(context, desired, retired)
+    blocker = rollout.find_blocker() or blocker
+    _report_rollout(plan, rollout, blocker)
+    due = rollout.choose_restarts(is_blocked=bool(blocker))
+    restarted = rollout.restarted | dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
     for name, manifest in desired.items():
         manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
         # Only the actions are shared, so that the cluster does not wait for a chunkserver that is down.
@@ -134,7 +183,7 @@ def _plan_rollout(
             gate="" if name in due else "another node comes first",
             pods=observed.pods_of,
             unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
-            serving=running,
+            serving=rollout.running,
         )
 
 
