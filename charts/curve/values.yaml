@@ -205,7 +205,7 @@ csi:
   csiDriver:
     # With File, the kubelet applies a pod's fsGroup to the files of its volumes.
     fsGroupPolicy: File
-    # Publish the free capacity of each topology segment, so that the scheduler can avoid full ones.
+    # Publish the free capacity as CSIStorageCapacity objects. It restricts the scheduling of local volumes only.
     storageCapacity: false
 
   # Fence a node that is not ready and has stopped its storage heartbeats, so that its pods can start elsewhere.

@@ -304,7 +304,7 @@ def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
             return [item["maximumVolumeSize"] for item in items if item["storageClassName"] == "late"]
 
         box.wait("capacity published", published, 120)
-        assert published()[0].endswith("Gi"), published()
+        assert published()[0] == "1Ei", "only the MDS limits the size of a replicated volume"
         box.apply(claim("late", storage_class="late"), pod("late", "late", "df /data"))
         work.finish("late")
     finally:

@@ -308,7 +308,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         largest = max((each.largest_volume for each in usable), default=0)
         # No node is better than another for a replicated pool, and only the MDS knows whether a request fits: a PVC
         # that is restored in place of a deleted one takes over its space.
-        if node and pool in pools:
+        if request.accessible_topology.segments and pool in pools:
             largest = _UNLIMITED_BYTES
         return csi.GetCapacityResponse(
             available_capacity=sum(each.left for each in usable),
