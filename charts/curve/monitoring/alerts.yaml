@@ -99,7 +99,7 @@ groups:
     annotations:
       summary: A local disk is down or full.
       runbook_url: docs/troubleshooting/runbooks.md#curvelocalvolumesunavailable
-  - alert: CurveLocalVolumesDamaged
+  - alert: CurveVolumesDamaged
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
     for: 0s
     labels:

@@ -156,10 +156,10 @@ CurveLocalVolumesUnavailable:
   diagnosis: >-
     `curve status` names the pool, the cause and the PVCs. The metric `curve_volume_local_fault` lists them all.
 
-CurveLocalVolumesDamaged:
+CurveVolumesDamaged:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
   for: 0s
-  severity: warning
+  severity: critical
   summary: A volume with one replica has corrupt blocks.
   meaning: Blocks have failed their checksums, and there is no other replica to repair them from.
   impact: Reads of these blocks fail until they are overwritten. Backups that include them fail too.

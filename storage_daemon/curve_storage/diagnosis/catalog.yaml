@@ -158,7 +158,7 @@ volumes_damaged:
   link: replicas
   summary: A volume with one replica has corrupt blocks, and reads of them fail.
   remedy: Restore the volume from a backup, or let the application copy its data again. Check the disk.
-  runbook: CurveLocalVolumesDamaged
+  runbook: CurveVolumesDamaged
 disk_full:
   severity: critical
   effect: may_block

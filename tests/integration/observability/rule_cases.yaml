@@ -61,7 +61,7 @@ CurveLocalVolumesUnavailable:
   - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1
   quiet:
   - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1 1 1 stale
-CurveLocalVolumesDamaged:
+CurveVolumesDamaged:
   firing:
   - curve_cluster_health_reason{reason="volumes_damaged"}: 1
   quiet:
