@@ -103,10 +103,10 @@ groups:
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
     for: 0s
     labels:
-      severity: warning
+      severity: critical
     annotations:
       summary: A volume with one replica has corrupt blocks.
-      runbook_url: docs/troubleshooting/runbooks.md#curvelocalvolumesdamaged
+      runbook_url: docs/troubleshooting/runbooks.md#curvevolumesdamaged
   - alert: CurveRedundancyReduced
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"copyset_degraded|replica_lost|replica_behind|replica_halted|zone_shared"})
       or count by (curve_cluster) (max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0 unless
