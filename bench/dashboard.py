@@ -149,7 +149,7 @@ def main() -> None:
     with (
         patch.object(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | {"over_provisioning": 10_000}),
         workspace(None, report) as directory,
-        benchmark_cluster(directory, report, pool_size=4 * GiB, sparse=True) as cluster,
+        benchmark_cluster(directory, report, disk_size=4 * GiB, sparse=True) as cluster,
         closing(NbdClient(Path(cluster.attach("nbd", 1, "/original")), "", threading.Event())) as device,
     ):
         is_met = asyncio.run(measure(cluster.playground.layout(), device, options.volumes, options.seconds))

@@ -147,7 +147,7 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
         benchmark_cluster(
             directory,
             lambda _text: None,
-            pool_size=store_size + volumes.size + _POOL_RESERVE,
+            disk_size=store_size + volumes.size + _POOL_RESERVE,
             metaservers=3 if has_files else 0,
             log_size=log_size,
             tls=name != "curve-no-tls",

@@ -94,7 +94,7 @@ class Bench:
 
     def _cluster(self, directory: Path) -> None:
         need = self.options.size // GiB + 2
-        with benchmark_cluster(directory, self.log, pool_size=2 * need * GiB) as cluster:
+        with benchmark_cluster(directory, self.log, disk_size=2 * need * GiB) as cluster:
             for target in ("fuse", "nbd"):
                 if target in self.options.targets:
                     self._target(cluster, target, need, directory)

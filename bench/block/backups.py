@@ -43,7 +43,7 @@ def _initial_content(offset: int) -> bytes:
 async def _measure(playground: Playground, directory: Path, size: int, say: LogFunction) -> list[Figure]:
     store, keys = directory / "backups", directory / "keys.json"
     options = PlaygroundOptions(
-        chunkservers=1, pool_size=3 * size + 2 * GiB, sparse=True, volumehost=False, backup_store=str(store)
+        chunkservers=1, disk_size=3 * size + 2 * GiB, sparse=True, volumehost=False, backup_store=str(store)
     )
     layout = await playground.up(options, timeout=UP_TIMEOUT)
     cluster = Cluster(ClientConfig(mds=layout.mds_addresses, tls=layout.tls))

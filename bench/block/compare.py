@@ -168,7 +168,7 @@ def running_cluster(place: Path, options: argparse.Namespace) -> Iterator[dict[s
     say = progress(f"{place.name}: ")
     with (
         workspace(options.dir, say) as directory,
-        benchmark_cluster(directory, say, pool_size=4 * GiB, environment=environment(place)) as cluster,
+        benchmark_cluster(directory, say, disk_size=4 * GiB, environment=environment(place)) as cluster,
     ):
         places = {target: cluster.attach(target, 1) for target in options.targets}
         for target, path in places.items():

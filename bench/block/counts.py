@@ -153,7 +153,7 @@ def main() -> None:
     say = progress()
     with (
         workspace(options.dir, say) as directory,
-        benchmark_cluster(directory, say, pool_size=2 * GiB, environment=counters.prepare(directory)) as cluster,
+        benchmark_cluster(directory, say, disk_size=2 * GiB, environment=counters.prepare(directory)) as cluster,
     ):
         place = cluster.attach(options.target, 1)
         block_jobs.fill(options.target, place, size=SIZE, report=directory / "fill.json")

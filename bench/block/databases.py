@@ -50,7 +50,7 @@ def mount_xfs(device: str, directory: Path, cleanup: ExitStack) -> Path:
 
 
 def start_curve(directory: Path, cleanup: ExitStack, report: LogFunction) -> Path:
-    cluster = cleanup.enter_context(benchmark_cluster(directory, report, pool_size=2 * VOLUME_SIZE))
+    cluster = cleanup.enter_context(benchmark_cluster(directory, report, disk_size=2 * VOLUME_SIZE))
     device, size = cluster.attach("fuse", 1, "/warm-up"), 128 * MiB
     block_jobs.fill("fuse", device, size=size, report=directory / "fill.json", passes=passes(size))
     return mount_xfs(cluster.attach("fuse", VOLUME_SIZE // GiB), directory, cleanup)

@@ -66,7 +66,7 @@ def main() -> None:
     with workspace(options.dir, say) as directory:
         keys = directory / "keys.json"
         keys.write_text(keyring.with_new_key(None, secrets.token_bytes(keyring.KEY_BYTES)).encode())
-        with benchmark_cluster(directory, say, pool_size=4 * GiB, sparse=True, encryption_keys=keys) as cluster:
+        with benchmark_cluster(directory, say, disk_size=4 * GiB, sparse=True, encryption_keys=keys) as cluster:
             figures = list(_measure(cluster, options, directory / "fio.json"))
     table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
     for figure in figures:

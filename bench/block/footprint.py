@@ -154,7 +154,7 @@ def cpu(cluster: BenchmarkCluster, seconds: float) -> dict[str, float]:
 
 def memory(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
     need = options.size // GiB + 2
-    with benchmark_cluster(directory, report, pool_size=2 * need * GiB) as cluster:
+    with benchmark_cluster(directory, report, disk_size=2 * need * GiB) as cluster:
         found.copysets_memory = recreate_pool(cluster, options.memory_copysets, report)
         wait_until_idle(cluster, report)
         found.idle = chunkserver_memory(cluster)
@@ -170,7 +170,7 @@ def memory(options: argparse.Namespace, directory: Path, found: Footprint, repor
 
 
 def idle_cpu(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
-    with benchmark_cluster(directory, report, pool_size=2 * GiB, volumehost=False) as cluster:
+    with benchmark_cluster(directory, report, disk_size=2 * GiB, volumehost=False) as cluster:
         found.copysets_cpu = recreate_pool(cluster, options.cpu_copysets, report)
         wait_until_idle(cluster, report)
         report(f"watching for {options.watch:g} s")

@@ -133,7 +133,7 @@ def main() -> None:
         parser.error("--rounds must be 2 or more")
     require("mkfs.ext4", "mkfs.xfs")
     report = progress()
-    with workspace(given.dir, report) as directory, benchmark_cluster(directory, report, pool_size=4 * GiB) as cluster:
+    with workspace(given.dir, report) as directory, benchmark_cluster(directory, report, disk_size=4 * GiB) as cluster:
         logs = [Log(kind, directory / kind) for kind in KINDS]
         try:
             for log in logs:

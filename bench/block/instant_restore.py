@@ -147,9 +147,9 @@ def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -
     place.mkdir()
     with ExitStack() as cleanup:
         link = cleanup.enter_context(slow_bucket(directory))
-        pool_size = (2 * options.gib + 2) * GiB
+        disk_size = (2 * options.gib + 2) * GiB
         cluster = cleanup.enter_context(
-            benchmark_cluster(directory, report, pool_size=pool_size, sparse=True, backup_store="s3://bucket")
+            benchmark_cluster(directory, report, disk_size=disk_size, sparse=True, backup_store="s3://bucket")
         )
         report("creating and backing up the database")
         expected = back_up_database(cluster, directory, options.gib, rows)

@@ -39,7 +39,7 @@ def start(build: str, directory: Path, suffix: str, stack: ExitStack) -> tuple[B
     # A playground starts its daemons with the interpreter that runs it.
     with mock.patch.object(sys, "executable", python):
         running = benchmark_cluster(
-            directory, lambda _text: None, pool_size=2 * GiB, environment=environment, suffix=suffix
+            directory, lambda _text: None, disk_size=2 * GiB, environment=environment, suffix=suffix
         )
         cluster = stack.enter_context(running)
         device = cluster.attach("fuse", 1)

@@ -88,7 +88,7 @@ def main() -> None:
         # PostgreSQL refuses to run as root.
         directory.chmod(0o711)
         with benchmark_cluster(
-            directory, say, pool_size=3 * GiB, sparse=True, log_size=options.log_size, local_pools=(_POOLS["local"],)
+            directory, say, disk_size=3 * GiB, sparse=True, log_size=options.log_size, local_pools=(_POOLS["local"],)
         ) as cluster:
             say("measuring 4 KiB writes")
             writes = _measure_writes(cluster, options, directory / "fio.json")

@@ -249,7 +249,7 @@ def main() -> None:
     need = options.size // GiB + 2
     with (
         workspace(options.dir, say) as directory,
-        benchmark_cluster(directory, say, pool_size=2 * need * GiB) as cluster,
+        benchmark_cluster(directory, say, disk_size=2 * need * GiB) as cluster,
     ):
         place = cluster.attach(options.target, need)
         say(f"filling {place}")

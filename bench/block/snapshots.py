@@ -247,9 +247,9 @@ def main() -> None:
     say, figures = progress(), list[Figure]()
     with workspace(options.dir, say) as directory:
         # The pool is sparse because most of the large volume is never written.
-        pool_size, store = (_BUSY_GIB + 3 + options.rounds) * GiB, str(directory / "backups")
+        disk_size, store = (_BUSY_GIB + 3 + options.rounds) * GiB, str(directory / "backups")
         with (
-            benchmark_cluster(directory, say, pool_size=pool_size, sparse=True, backup_store=store) as cluster,
+            benchmark_cluster(directory, say, disk_size=disk_size, sparse=True, backup_store=store) as cluster,
             asyncio.Runner() as runner,
             closing(SnapshotBench(options, cluster, runner, directory)) as bench,
         ):

@@ -265,7 +265,7 @@ def main() -> None:
     need = options.size // GiB + 2
     with (
         workspace(options.dir, report) as directory,
-        benchmark_cluster(directory, report, pool_size=2 * need * GiB) as cluster,
+        benchmark_cluster(directory, report, disk_size=2 * need * GiB) as cluster,
     ):
         device = cluster.attach("fuse", need)
         report(f"filling {device}")

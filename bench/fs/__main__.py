@@ -248,7 +248,7 @@ def main() -> None:
     report, rows = progress(), []
     with (
         workspace(options.dir, report) as directory,
-        benchmark_cluster(directory, report, pool_size=2 * GiB) as cluster,
+        benchmark_cluster(directory, report, disk_size=2 * GiB) as cluster,
     ):
         bench = Bench(cluster, directory, options)
         parts = [*(getattr(bench, name) for name in options.rows), *(partial(bench.beside, p) for p in options.peers)]

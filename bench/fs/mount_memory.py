@@ -84,7 +84,7 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     say = progress()
-    with workspace(options.dir, say) as directory, benchmark_cluster(directory, say, pool_size=2 * GiB) as cluster:
+    with workspace(options.dir, say) as directory, benchmark_cluster(directory, say, disk_size=2 * GiB) as cluster:
         layout = asyncio.run(cluster.playground.up(PlaygroundOptions(files=True), timeout=TIMEOUT))
         on_cluster(layout, _prepare)
         with cold_mount(layout, _NAME, directory / "mount") as mount:

@@ -76,7 +76,7 @@ def main() -> None:
     with (
         workspace(options.dir, report) as directory,
         benchmark_cluster(
-            directory, report, pool_size=2 * GiB, sparse=True, metaservers=_METASERVERS, environment=environment
+            directory, report, disk_size=2 * GiB, sparse=True, metaservers=_METASERVERS, environment=environment
         ) as cluster,
     ):
         cluster.curve("fs", "create", "bench")

@@ -152,7 +152,7 @@ def main() -> None:
     with (
         workspace(options.dir, report) as directory,
         benchmark_cluster(
-            directory, report, pool_size=GiB, volumehost=False, sparse=True, metaservers=METASERVERS
+            directory, report, disk_size=GiB, volumehost=False, sparse=True, metaservers=METASERVERS
         ) as cluster,
     ):
         processes = cluster.processes()

@@ -120,7 +120,7 @@ def main() -> None:
     report, store_size = progress(), (1 + 3 * options.files * _FILE_SIZE // GiB) * GiB
     with (
         workspace(options.dir, report) as directory,
-        benchmark_cluster(directory, report, pool_size=store_size + GiB) as cluster,
+        benchmark_cluster(directory, report, disk_size=store_size + GiB) as cluster,
     ):
         layout = asyncio.run(cluster.playground.up(PlaygroundOptions(files=True), timeout=TIMEOUT))
         with volume_store(layout, "store", store_size) as store:

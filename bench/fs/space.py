@@ -372,7 +372,7 @@ def main() -> None:
     report = progress()
     with (
         workspace(options.dir, report) as directory,
-        benchmark_cluster(directory, report, pool_size=3 * GiB) as cluster,
+        benchmark_cluster(directory, report, disk_size=3 * GiB) as cluster,
     ):
         layout = asyncio.run(cluster.playground.up(PlaygroundOptions(files=True), timeout=TIMEOUT))
         with volume_store(layout, "store", _STORE_SIZE) as store:

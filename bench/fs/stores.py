@@ -106,7 +106,7 @@ def main() -> None:
     report, pids = progress(), list[int]()
     with (
         workspace(options.dir, report) as directory,
-        benchmark_cluster(directory, report, pool_size=3 * GiB) as cluster,
+        benchmark_cluster(directory, report, disk_size=3 * GiB) as cluster,
     ):
         layout = asyncio.run(cluster.playground.up(PlaygroundOptions(files=True), timeout=TIMEOUT))
         with (

@@ -184,7 +184,7 @@ def benchmark_cluster(
     directory: Path,
     report: LogFunction,
     *,
-    pool_size: int,
+    disk_size: int,
     volumehost: bool = True,
     sparse: bool = False,
     backup_store: str | None = None,
@@ -203,7 +203,7 @@ def benchmark_cluster(
     """
     playground = _PlaygroundOfAnyCommit(directory / f"playground{suffix}", report, environment)
     options = PlaygroundOptions(
-        pool_size=pool_size,
+        disk_size=disk_size,
         log_size=log_size,
         tls=issue_certificate(directory / f"tls{suffix}") if tls else None,
         volumehost=volumehost,

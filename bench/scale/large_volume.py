@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
     with (
         patch.object(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | {"over_provisioning": 10_000}),
         workspace(arguments.directory, log) as directory,
-        benchmark_cluster(directory, log, pool_size=8 * GiB, sparse=True) as cluster,
+        benchmark_cluster(directory, log, disk_size=8 * GiB, sparse=True) as cluster,
     ):
         (mountpoint := directory / "mount").mkdir()
         measure(cluster, arguments, mountpoint, report)

@@ -187,7 +187,7 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
     log, files = progress(), arguments.files
     with (
         workspace(arguments.dir, log) as directory,
-        benchmark_cluster(directory, log, pool_size=GiB, volumehost=False, sparse=True, metaservers=3) as cluster,
+        benchmark_cluster(directory, log, disk_size=GiB, volumehost=False, sparse=True, metaservers=3) as cluster,
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
     ):
         create = partial(_create, store=directory / "store", files=files)

@@ -72,7 +72,7 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
     count, log = arguments.volumes, progress()
     with (
         workspace(arguments.dir, log) as directory,
-        benchmark_cluster(directory, log, pool_size=(count * 5 // 4 + 4) * GiB, sparse=True) as cluster,
+        benchmark_cluster(directory, log, disk_size=(count * 5 // 4 + 4) * GiB, sparse=True) as cluster,
     ):
         layout = cluster.playground.layout()
         with report.timed(f"Create and attach {count} volumes"):

@@ -37,7 +37,7 @@ METADATA = ("etcd", "mds1", "mds2", "mds3")
 NODE_PROCESSES = ("keeper", "volumehost")
 FILESYSTEM = "encrypted"
 """The name of the file system that a run with encryption has."""
-POOL_SIZE = 16 * GiB
+DISK_SIZE = 16 * GiB
 # Seconds between the supervisor's checks for exited processes.
 _SUPERVISOR_INTERVAL = 0.5
 _STARTUP_TIMEOUT = 240.0
@@ -87,7 +87,7 @@ class ChaosEnvironment:
             places[f"metaserver{number}"] = Place(address=places[name].address, namespace=places[name].namespace)
         options = PlaygroundOptions(
             chunkservers=len(CHUNKSERVERS),
-            pool_size=POOL_SIZE,
+            disk_size=DISK_SIZE,
             volumehost=True,
             places=places,
             encryption_keys=self.keys,

@@ -283,7 +283,7 @@ def main() -> None:
     os.environ["CURVE_PLAYGROUND"] = str(PLAYGROUND)
     # Each process takes long to start under emulation.
     layout.MDS_COUNT = 1
-    curve("playground up --chunkservers 1 --pool-size 4Gi --timeout 400")
+    curve("playground up --chunkservers 1 --disk-size 4Gi --timeout 400")
     failed = False
     for step in steps:
         try:

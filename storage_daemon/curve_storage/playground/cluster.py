@@ -25,7 +25,7 @@ from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
 from curve_storage.playground.detach import detach_all
 from curve_storage.playground.layout import (
-    DEFAULT_POOL_SIZE,
+    DEFAULT_DISK_SIZE,
     PlaygroundLayout,
     Program,
     choose_ports,
@@ -86,7 +86,7 @@ class PlaygroundOptions:
 
     chunkservers: int | None = None
     local_pools: tuple[str, ...] = ()
-    pool_size: int | None = None
+    disk_size: int | None = None
     log_size: int = state.LOG_SIZE
     sparse: bool = False
     volumehost: bool | None = None
@@ -255,14 +255,14 @@ class Playground:
         known = state.load(self.directory)
         if known is None:
             count = 3 if options.chunkservers is None else options.chunkservers
-            size = DEFAULT_POOL_SIZE if options.pool_size is None else options.pool_size
+            size = DEFAULT_DISK_SIZE if options.disk_size is None else options.disk_size
             _check_count(count)
             places = dict(options.places or {})
             known = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
                 local_pools=options.local_pools,
-                pool_size=size,
+                disk_size=size,
                 log_size=options.log_size,
                 sparse=options.sparse,
                 volumehost=options.volumehost is not False,
@@ -316,10 +316,10 @@ class Playground:
                 where=str(self.directory),
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
-        if options.pool_size is not None and options.pool_size != known.pool_size:
+        if options.disk_size is not None and options.disk_size != known.disk_size:
             raise FailedPrecondition(
-                f"this playground's chunkservers have {format_size(known.pool_size)}, not "
-                f"{format_size(options.pool_size)}",
+                f"this playground's chunkservers have {format_size(known.disk_size)}, not "
+                f"{format_size(options.disk_size)}",
                 where=str(self.directory),
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
@@ -330,16 +330,16 @@ class Playground:
         Sparse pools may be larger than the free space, as long as the logs fit and one pool fits on the file system.
         """
         local_count = sum(1 for n in range(1, wanted.all_chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
-        max_bytes = local_count * (wanted.pool_size + wanted.log_size) + GiB // 2
+        max_bytes = local_count * (wanted.disk_size + wanted.log_size) + GiB // 2
         total, _, free = shutil.disk_usage(self.directory)
-        if wanted.sparse and wanted.pool_size <= total:
-            max_bytes -= local_count * wanted.pool_size
+        if wanted.sparse and wanted.disk_size <= total:
+            max_bytes -= local_count * wanted.disk_size
         if free < max_bytes:
             raise NoSpace(
-                f"not enough disk space: {local_count} chunkservers of {format_size(wanted.pool_size)} may grow to "
+                f"not enough disk space: {local_count} chunkservers of {format_size(wanted.disk_size)} may grow to "
                 f"{format_size(max_bytes)} with their logs, but only {format_size(free)} is free",
                 where=str(self.directory),
-                todo="Free up space, or choose a smaller --pool-size or another --dir",
+                todo="Free up space, or choose a smaller --disk-size or another --dir",
             )
 
     def _stop_orphans(self, known: state.PlaygroundState) -> None:

@@ -22,7 +22,7 @@ from curve_storage.wire.token import Keyring
 
 HOST = "127.0.0.1"
 MDS_COUNT = 3
-DEFAULT_POOL_SIZE = 4 * GiB
+DEFAULT_DISK_SIZE = 4 * GiB
 NODE = "playground"
 PORTS = range(21000, 32000)
 LOG_SEGMENT = 16 * MiB
@@ -280,7 +280,7 @@ class PlaygroundLayout:
         }
 
     def _chunkserver(self, n: int) -> dict[str, Any]:
-        files = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
+        files = {"size": self.state.disk_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
         if self.state.sparse:
             files["sparse"] = True
         config = {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "chunk_files": files}

@@ -115,7 +115,7 @@ def running(directory: Path, local_pools: tuple[str, ...] = ()) -> Iterator[Bloc
     (keys := directory / "keys.json").write_text(keyring.with_new_key(None, os.urandom(32)).encode())
     (bucket := directory / "bucket").mkdir()
     options = PlaygroundOptions(
-        chunkservers=1, pool_size=24 * GiB, sparse=True, backup_store=str(bucket), encryption_keys=keys,
+        chunkservers=1, disk_size=24 * GiB, sparse=True, backup_store=str(bucket), encryption_keys=keys,
         tls=issue_certificate(directory), local_pools=local_pools,
     )  # fmt: skip
     playground = Playground(directory / "pg", print)

@@ -58,7 +58,7 @@ class LocalInstallation:
         playground = Playground(directory / "playground", print)
         stack.callback(lambda: asyncio.run(playground.down(delete=True)))
         options = PlaygroundOptions(
-            pool_size=20 * GiB,
+            disk_size=20 * GiB,
             sparse=True,
             volumehost=shared,
             files=shared,

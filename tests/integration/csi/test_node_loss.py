@@ -71,7 +71,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayou
             PlaygroundLayout, "_mds", lambda self, n: {**usual(self, n), "session_ttl": 3, "over_provisioning": 8}
         )
         try:
-            options = PlaygroundOptions(pool_size=3 * GiB, volumehost=False, files=True)
+            options = PlaygroundOptions(disk_size=3 * GiB, volumehost=False, files=True)
             yield asyncio.run(playground.up(options, timeout=180))
         finally:
             asyncio.run(playground.down(delete=True))

@@ -39,7 +39,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayou
     directory = tmp_path_factory.mktemp("csi")
     playground = Playground(directory, lambda text: print(text, flush=True))
     try:
-        yield asyncio.run(playground.up(PlaygroundOptions(pool_size=16 * GiB, sparse=True), timeout=180))
+        yield asyncio.run(playground.up(PlaygroundOptions(disk_size=16 * GiB, sparse=True), timeout=180))
     finally:
         problems = asyncio.run(playground.down(delete=True))
         assert not problems

@@ -49,7 +49,7 @@ def _running(metaservers: int = 3) -> Iterator[FsPlayground]:
     playground = Playground(directory / "pg")
     _host_roots.append(playground.directory / "volumehost")
     try:
-        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True, metaservers=metaservers)
+        options = PlaygroundOptions(disk_size=GiB, log_size=LOG_SIZE, files=True, metaservers=metaservers)
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield FsPlayground(playground, directory)
     finally:

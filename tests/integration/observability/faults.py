@@ -11,7 +11,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from tests.integration.fs.cluster import TIMEOUT, until
-from tests.integration.observability.site import POOL_SIZE, Site
+from tests.integration.observability.site import DISK_SIZE, Site
 
 
 @contextmanager
@@ -56,7 +56,7 @@ def full_pool(site: Site) -> Iterator[None]:
     """Use up the pool with the volume /ballast, so that writes to new chunks wait."""
 
     async def write(volume: BlockVolume) -> None:
-        for offset in range(0, POOL_SIZE, CHUNK_SIZE):
+        for offset in range(0, DISK_SIZE, CHUNK_SIZE):
             await volume.write(offset, b"x" * BLOCK_SIZE)
 
     async def is_full(cluster: Cluster) -> bool:
@@ -74,7 +74,7 @@ def full_pool(site: Site) -> Iterator[None]:
             writing.cancel()
             await volume.close(grace=0)
 
-    site.curve("volume", "create", "/ballast", "--size", POOL_SIZE)
+    site.curve("volume", "create", "/ballast", "--size", DISK_SIZE)
     try:
         site.on_cluster(fill)
         yield

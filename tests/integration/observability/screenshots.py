@@ -47,7 +47,7 @@ def loaded_playground() -> Iterator[FsPlayground]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         site = FsPlayground(Playground(directory / "pg"), directory)
         stack.callback(lambda: asyncio.run(site.playground.down(delete=True)))
-        options = PlaygroundOptions(pool_size=12 * GiB, sparse=True, files=True, backup_store=f"{directory}/backups")
+        options = PlaygroundOptions(disk_size=12 * GiB, sparse=True, files=True, backup_store=f"{directory}/backups")
         asyncio.run(site.playground.up(options, timeout=300))
         mounted = stack.enter_context(site.made("shared"))
         stack.enter_context(file_load(mounted.one, mounted.other))

@@ -27,7 +27,7 @@ from tests.integration.playground.conftest import UP_TIMEOUT, log_tails
 from tests.support.ports import free_ports
 from tests.support.s3_server import s3_server
 
-POOL_SIZE = GiB
+DISK_SIZE = GiB
 """The size of each chunkserver. It is small, so that a test can fill it quickly."""
 LOADED_CHUNKS = 6
 CLAIM_LABELS = claims.labels_for("shop", "data", "pv-data")
@@ -40,7 +40,7 @@ class Site(FsPlayground):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(Playground(directory / "pg"), directory)
-        self.disks = {name: Disk(name, directory / name, 2 * POOL_SIZE, seed=0) for name in CHUNKSERVERS}
+        self.disks = {name: Disk(name, directory / name, 2 * DISK_SIZE, seed=0) for name in CHUNKSERVERS}
         self._s3 = ExitStack()
         (self._s3_port,) = free_ports(1)
 
@@ -100,7 +100,7 @@ def running_site() -> Iterator[Site]:
             disk.create()
         site.start_s3()
         options = PlaygroundOptions(
-            pool_size=POOL_SIZE,
+            disk_size=DISK_SIZE,
             log_size=LOG_SIZE,
             sparse=True,
             files=True,

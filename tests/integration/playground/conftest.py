@@ -45,12 +45,12 @@ def own_mounts() -> None:
 def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Playground]:
     """Run a playground for the module, and assert that it leaves nothing behind.
 
-    Without root it cannot create block devices. The module's POOL_SIZE sets the bytes per chunkserver. Its OPTIONS,
+    Without root it cannot create block devices. The module's DISK_SIZE sets the bytes per chunkserver. Its OPTIONS,
     or an indirect parameter of the test, replace all options.
     """
     directory = tmp_path_factory.mktemp("pg", numbered=True)
     shared = Playground(directory, lambda text: print(text, flush=True))
-    options = PlaygroundOptions(pool_size=getattr(request.module, "POOL_SIZE", 5 * GiB))
+    options = PlaygroundOptions(disk_size=getattr(request.module, "DISK_SIZE", 5 * GiB))
     options = getattr(request, "param", None) or getattr(request.module, "OPTIONS", options)
     try:
         asyncio.run(shared.up(options, timeout=UP_TIMEOUT))

@@ -39,7 +39,7 @@ pytestmark = [
 ]
 OBJECTS_PER_BACKUP = 5
 """A small first backup has an index, a checkpoint, a data pack and two list packs."""
-OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=24 * GiB, sparse=True, volumehost=False)
+OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=24 * GiB, sparse=True, volumehost=False)
 
 
 @pytest.fixture

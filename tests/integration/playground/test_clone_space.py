@@ -94,7 +94,7 @@ async def cluster(directory: Path, **options: Any) -> AsyncIterator[Claims]:
 
 async def test_claim_of_a_third_of_the_pool_is_cloned_again_and_again(tmp_path: Path) -> None:
     """A backup tool takes a snapshot, clones it, reads the clone and deletes both."""
-    async with cluster(tmp_path, pool_size=3 * GiB) as claims:
+    async with cluster(tmp_path, disk_size=3 * GiB) as claims:
         site, data = claims.site, await claims.create("data")
         content = await site.write(data, image(*range(CHUNKS_PER_SEGMENT)))
         for cycle in range(CYCLES):
@@ -111,7 +111,7 @@ async def test_claim_of_a_third_of_the_pool_is_cloned_again_and_again(tmp_path: 
 
 
 async def test_claim_of_over_half_of_the_pool_is_restored_from_its_snapshot_repeatedly(tmp_path: Path) -> None:
-    async with cluster(tmp_path, pool_size=7 * GiB // 2) as claims:
+    async with cluster(tmp_path, disk_size=7 * GiB // 2) as claims:
         site, path = claims.site, await claims.create("data0", 2 * GiB)
         content = await site.write(path, image(*range(2 * CHUNKS_PER_SEGMENT)))
         for number in range(6):
@@ -135,7 +135,7 @@ async def test_claim_of_over_half_of_the_pool_is_restored_from_its_snapshot_repe
 
 
 async def test_clones_of_an_image_do_not_fill_its_three_disks(tmp_path: Path) -> None:
-    async with cluster(tmp_path, chunkservers=6, pool_size=3 * GiB) as claims:
+    async with cluster(tmp_path, chunkservers=6, disk_size=3 * GiB) as claims:
         site = claims.site
         content = await site.write(await claims.create("image"), image(*range(CHUNKS_PER_SEGMENT)))
         snapshot = await claims.take_snapshot("image", "v1")

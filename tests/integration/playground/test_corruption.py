@@ -23,7 +23,7 @@ from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
 
-POOL_SIZE = 2 * GiB
+DISK_SIZE = 2 * GiB
 VICTIM = "chunkserver2"
 STALL_TIMEOUT = 90.0
 # Seconds for which the cluster must stay healthy. Heartbeats are sent every second.

@@ -85,7 +85,7 @@ def test_demo_runs_as_the_tutorial_shows(directory: Path) -> None:
 
 @pytest.mark.slow
 def test_demo_without_root_uses_nbd_and_recovers_from_an_interrupted_run(directory: Path) -> None:
-    assert "--nbd" in curve(directory, "playground", "up", "--pool-size", "2560Mi", root=False)
+    assert "--nbd" in curve(directory, "playground", "up", "--disk-size", "2560Mi", root=False)
     for path in ("/mine", "/playground-demo"):
         curve(directory, "volume", "create", path, "--size", "1Gi", root=False)
     assert "--nbd" in curve(directory, "volume", "attach", "/mine", root=False, status=6)

@@ -36,7 +36,7 @@ from curve_storage.units import GiB
 from tests.integration.playground.backup_harness import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
-OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=8 * GiB, sparse=True, snapshotclone=True)
+OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=8 * GiB, sparse=True, snapshotclone=True)
 SECRET, CONTROL = b"KNOWN-SECRET-TEXT", b"KNOWN-CONTROL-TEXT"
 CAPABILITY = {"mount": {"fs_type": "ext4"}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
 

@@ -20,7 +20,7 @@ from curve_storage.units import GiB
 from tests.integration.playground.conftest import UP_TIMEOUT, CurveCommand
 
 POOL = "local@playground"
-OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=2 * GiB, sparse=True, local_pools=(POOL,))
+OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=2 * GiB, sparse=True, local_pools=(POOL,))
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(500)]
 
 

@@ -19,7 +19,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
 
-POOL_SIZE = 3 * GiB
+DISK_SIZE = 3 * GiB
 UP_TIMEOUT = 180.0
 
 

@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.main_path,
 ]
 
-POOL_SIZE = 3584 * MiB
+DISK_SIZE = 3584 * MiB
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "snapshot-a-volume.md"
 
 

@@ -30,9 +30,9 @@ from tests.integration.playground.backup_harness import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 # What the limits allow the tenant and the neighbour's two PVCs fit, but not together with the tenant's trash.
-TIGHT = PlaygroundOptions(pool_size=8 * GiB, sparse=True, volumehost=False)
+TIGHT = PlaygroundOptions(disk_size=8 * GiB, sparse=True, volumehost=False)
 # The default limit lets three PVCs take 12 GiB, and the snapshots of deleted ones 6 GiB.
-DEFAULT = replace(TIGHT, pool_size=22 * GiB)
+DEFAULT = replace(TIGHT, disk_size=22 * GiB)
 MAX_CLAIMS, WRITTEN_CHUNKS = 3, 24
 STEPS = int(os.environ.get("CURVE_TEST_ROUNDS", "90"))
 MAX_WAIT_SECONDS = 5.0

@@ -94,7 +94,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     directory = tmp_path_factory.mktemp("nc")
     playground = Playground(directory, lambda text: print(text, flush=True))
     try:
-        asyncio.run(playground.up(PlaygroundOptions(pool_size=6 * GiB), timeout=180))
+        asyncio.run(playground.up(PlaygroundOptions(disk_size=6 * GiB), timeout=180))
         yield Node(playground)
     finally:
         for log in directory.glob("volumehost/volumes/*/process.log"):

@@ -101,7 +101,7 @@ class Device:
 def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     made = Playground(tmp_path_factory.mktemp("sv"))
     try:
-        asyncio.run(made.up(PlaygroundOptions(pool_size=5 * GiB, volumehost=False), timeout=180))
+        asyncio.run(made.up(PlaygroundOptions(disk_size=5 * GiB, volumehost=False), timeout=180))
         yield made
     finally:
         assert not asyncio.run(made.down(delete=True))

@@ -119,7 +119,7 @@ def test_generated_daemon_configs_are_valid_and_consistent(tmp_path: Path) -> No
     from curve_storage.mds.config import MdsConfig
     from curve_storage.volumehost.config import VolumeHostConfig
 
-    known = state.PlaygroundState(mark="m", pool_size=GiB)
+    known = state.PlaygroundState(mark="m", disk_size=GiB)
     choose_ports(known, replace_taken=True)
     layout = PlaygroundLayout(tmp_path, known)
     layout.write()
@@ -139,12 +139,12 @@ def test_generated_daemon_configs_are_valid_and_consistent(tmp_path: Path) -> No
 
 async def test_changing_existing_playground_layout_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CURVE_ETCD", sys.executable)
-    state.save(tmp_path, state.PlaygroundState(mark="m", chunkservers=3, pool_size=GiB))
+    state.save(tmp_path, state.PlaygroundState(mark="m", chunkservers=3, disk_size=GiB))
     playground = Playground(tmp_path)
     with pytest.raises(errors.FailedPrecondition, match="has 3 chunkservers"):
         await playground.up(PlaygroundOptions(chunkservers=4))
     with pytest.raises(errors.FailedPrecondition, match="have 1 GiB"):
-        await playground.up(PlaygroundOptions(pool_size=2 * GiB))
+        await playground.up(PlaygroundOptions(disk_size=2 * GiB))
     with pytest.raises(errors.NotFound):
         Playground(tmp_path / "elsewhere").layout()
 

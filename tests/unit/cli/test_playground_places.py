@@ -25,7 +25,7 @@ def placed(directory: Path) -> PlaygroundLayout:
         "mds1": Place(address="10.1.0.3", namespace="/net/mds1"),
         "chunkserver1": Place(address="10.1.0.4", data=str(elsewhere)),
     }
-    known = state.PlaygroundState(mark="m", pool_size=GiB, places=places)
+    known = state.PlaygroundState(mark="m", disk_size=GiB, places=places)
     choose_ports(known, replace_taken=True)
     state.save(directory, known)
     loaded = state.load(directory)
@@ -85,7 +85,7 @@ def test_holds_open_detects_whether_process_has_file_open(tmp_path: Path) -> Non
 def test_free_space_is_checked_on_data_directory_file_system(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path)
     huge = free.f_bavail * free.f_frsize
-    at_home = state.PlaygroundState(pool_size=huge)
+    at_home = state.PlaygroundState(disk_size=huge)
     with pytest.raises(errors.NoSpace, match="3 chunkservers"):
         Playground(tmp_path)._check_space(at_home)
     at_home.places = {f"chunkserver{n}": Place(data="/elsewhere") for n in (1, 2, 3)}

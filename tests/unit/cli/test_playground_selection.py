@@ -97,9 +97,9 @@ def test_playground_does_not_adopt_files_with_its_own_names(
 
 
 def test_smallest_pool_holds_one_volume(tmp_path: Path) -> None:
-    pool = ChunkPool(tmp_path / "pool", ChunkFilesConfig(size=commands.MIN_USEFUL_POOL_SIZE), lambda _error: None)
+    pool = ChunkPool(tmp_path / "pool", ChunkFilesConfig(size=commands.MIN_USEFUL_DISK_SIZE), lambda _error: None)
     assert pool.status().usable * CHUNK_SIZE >= GiB
-    refused = CliRunner().invoke(commands.app, ["up", "--dir", str(tmp_path), "--pool-size", "1Gi"]).exception
+    refused = CliRunner().invoke(commands.app, ["up", "--dir", str(tmp_path), "--disk-size", "1Gi"]).exception
     assert isinstance(refused, errors.InvalidArgument) and "1152Mi" in str(refused)
 
 

@@ -24,7 +24,7 @@ from curve_storage.playground.demo import run_demo
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.units import MiB, format_size, parse_size
 
-MIN_USEFUL_POOL_SIZE = 1152 * MiB
+MIN_USEFUL_DISK_SIZE = 1152 * MiB
 """A pool size that holds a volume of 1 GiB, in addition to the chunk headers and the pool's reserve."""
 
 app = typer.Typer(help="Run a complete cluster on this machine, for experiments and tests.", no_args_is_help=True)
@@ -90,8 +90,8 @@ def up(
     chunkservers: Annotated[
         int | None, typer.Option(help="Number of chunkservers, each in its own zone. Default: 3.", show_default=False)
     ] = None,
-    pool_size: Annotated[
-        str | None, typer.Option("--pool-size", help="Capacity of each chunkserver. Default: 4Gi.", show_default=False)
+    disk_size: Annotated[
+        str | None, typer.Option("--disk-size", help="Capacity of each chunkserver. Default: 4Gi.", show_default=False)
     ] = None,
     preallocate: Annotated[
         bool,
@@ -130,7 +130,7 @@ def up(
     """
     options = PlaygroundOptions(
         chunkservers=chunkservers,
-        pool_size=_parse_pool_size(pool_size) if pool_size is not None else None,
+        disk_size=_parse_disk_size(disk_size) if disk_size is not None else None,
         sparse=not preallocate,
         volumehost=volumehost,
         files=files,
@@ -153,12 +153,12 @@ def up(
     _print_next_steps(layout, block_device=is_root, mounts=is_root)
 
 
-def _parse_pool_size(text: str) -> int:
+def _parse_disk_size(text: str) -> int:
     wanted = parse_size(text)
-    if wanted < MIN_USEFUL_POOL_SIZE:
+    if wanted < MIN_USEFUL_DISK_SIZE:
         raise InvalidArgument(
-            f"a pool of {format_size(wanted)} is too small for the smallest volume, which has 1 GiB",
-            todo=f"Use at least --pool-size {MIN_USEFUL_POOL_SIZE // MiB}Mi",
+            f"a disk of {format_size(wanted)} is too small for the smallest volume, which has 1 GiB",
+            todo=f"Use at least --disk-size {MIN_USEFUL_DISK_SIZE // MiB}Mi",
         )
     return wanted
 
