@@ -14,7 +14,7 @@ from grpc import aio
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotLeader, Unavailable, all_errors
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.proto import backups_pb2_grpc, mds_pb2
+from curve_storage.proto import backups_pb2_grpc, mds_pb2, replications_pb2_grpc
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
@@ -51,10 +51,13 @@ class BackupClient:
     Attributes:
         rpc: The stub of the `Backups` service. Its calls follow a failover for `deadline` seconds and raise only
             CurveErrors. They raise Unavailable at once if no instance is running.
+        replications: The stub of the `Replications` service, whose calls behave in the same way.
     """
 
     def __init__(self, mds: MdsClient, tls: TlsFiles | None, *, deadline: float = 30.0) -> None:
-        self.rpc = backups_pb2_grpc.BackupsStub(cast(aio.Channel, _LocatingChannel(mds, tls, deadline)))
+        channel = cast(aio.Channel, _LocatingChannel(mds, tls, deadline))
+        self.rpc = backups_pb2_grpc.BackupsStub(channel)
+        self.replications = replications_pb2_grpc.ReplicationsStub(channel)
 
     async def list_backups(
         self, *, volume_path: str = "", name: str = "", labels: Mapping[str, str] | None = None

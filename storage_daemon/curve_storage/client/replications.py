@@ -1,0 +1,21 @@
+"""The limits and display names of replications. `BackupClient.replications` makes the calls."""
+
+from __future__ import annotations
+
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.units import KiB
+
+DEFAULT_INTERVAL_SECONDS = 60
+MAX_VOLUMES = 32
+"""The most volumes of which the MDS takes a snapshot at one instant."""
+MAX_DESCRIPTION_BYTES = 16 * KiB
+
+
+def role_name(role: pb.Role.ValueType) -> str:
+    """Return a role as users see it, such as `Primary`."""
+    return pb.Role.Name(role).removeprefix("ROLE_").capitalize()
+
+
+def phase_name(phase: pb.Phase.ValueType) -> str:
+    """Return a phase as users see it, such as `Seeding`."""
+    return pb.Phase.Name(phase).removeprefix("PHASE_").capitalize()
