@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from curve_storage import standby
 from curve_storage.diagnosis import model
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import VOLUME_LABEL
@@ -101,7 +102,11 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
         size=item.size,
         allocated=item.space.allocated if item.space.measured else None,
         held=item.space.held if item.space.measured else None,
-        nodes=sorted({item.attached_node, *(each.node for each in item.shared)} - {""}),
+        nodes=sorted(
+            node
+            for node in {item.attached_node, *(each.node for each in item.shared)}
+            if node and not standby.is_holder(node)
+        ),
         shared=bool(item.shared),
         iops_limit=item.throttle.iops,
         bandwidth_limit=item.throttle.bytes_per_second,

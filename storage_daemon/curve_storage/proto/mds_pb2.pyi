@@ -924,6 +924,7 @@ class AttachVolumeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
     SHARING_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     read_only: _builtins.bool
     force: _builtins.bool
@@ -931,6 +932,8 @@ class AttachVolumeRequest(_message.Message):
     by: _builtins.str
     """The program that attaches the volume and will release it. See HeldVolume."""
     sharing: Global___Sharing.ValueType
+    from_node: _builtins.str
+    """Take the volume over from this node, and fail if it is not attached there. A delayed request then has no effect."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
@@ -942,10 +945,11 @@ class AttachVolumeRequest(_message.Message):
         force: _builtins.bool = ...,
         by: _builtins.str = ...,
         sharing: Global___Sharing.ValueType = ...,
+        from_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "node", b"node", "read_only", b"read_only", "sharing", b"sharing", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "from_node", b"from_node", "node", b"node", "read_only", b"read_only", "sharing", b"sharing", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -182,6 +182,7 @@ class CreateRequest(_message.Message):
     SKIP_FLUSH_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     FOR_BACKUP_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     group: _builtins.bool
     """Take all snapshots at one instant, as a group with this name. Implied if there are several volumes."""
@@ -190,6 +191,8 @@ class CreateRequest(_message.Message):
     skip_flush: _builtins.bool
     for_backup: _builtins.bool
     """It is deleted when its backup ends, and is taken even at the limit on held space."""
+    holder: _builtins.str
+    """Required for standby volumes: the holder to which all are attached. The limit on held space does not apply."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_mds_pb2.VolumeRef]: ...
     @_builtins.property
@@ -204,10 +207,11 @@ class CreateRequest(_message.Message):
         skip_flush: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         for_backup: _builtins.bool = ...,
+        holder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_backup", b"for_backup", "group", b"group", "labels", b"labels", "name", b"name", "skip_flush", b"skip_flush", "unique_name", b"unique_name", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_backup", b"for_backup", "group", b"group", "holder", b"holder", "labels", b"labels", "name", b"name", "skip_flush", b"skip_flush", "unique_name", b"unique_name", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

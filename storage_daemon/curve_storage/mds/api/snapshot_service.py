@@ -82,6 +82,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 unique_name=request.unique_name,
                 skip_flush=request.skip_flush,
                 for_backup=request.for_backup,
+                holder=request.holder,
                 labels=dict(request.labels),
                 timeout=time_left(context),
             )

@@ -154,7 +154,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._confirmed_term(context)
         _restrict_server(term, request.volume.path, request.volume.id)
         if request.sharing == pb.SHARING_NONE:
-            attach = partial(term.attachments.attach, force=request.force)
+            attach = partial(term.attachments.attach, force=request.force, from_node=request.from_node)
         elif request.force:
             raise InvalidArgument(
                 "cannot attach a shared volume by force",

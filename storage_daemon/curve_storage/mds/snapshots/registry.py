@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
+from curve_storage import standby
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import (
     AlreadyExists,
@@ -107,9 +108,12 @@ class Snapshots:
         unique_name: bool = False,
         skip_flush: bool = False,
         for_backup: bool = False,
+        holder: str = "",
         labels: dict[str, str] | None = None,
     ) -> list[SnapshotRecord]:
         """Take a snapshot of each volume at the same instant, or return the snapshots that have this name already.
+
+        Standby volumes must all be attached to `holder`.
 
         Raises:
             AlreadyExists: The name must be unique, and other snapshots have it.
@@ -127,9 +131,13 @@ class Snapshots:
         unique_name = unique_name or bool(group_name)
         if existing := self._find_existing(volumes, name, group_name, unique_name):
             return existing
-        flushed = await gather_all(
-            [self.prepare(volume, skip_flush=skip_flush, for_backup=for_backup) for volume in volumes]
-        )
+        if holder:
+            # A failover needs snapshots, so no limit on space may refuse them. A holder caches no writes.
+            flushed = [True] * len(volumes)
+        else:
+            flushed = await gather_all(
+                [self.prepare(volume, skip_flush=skip_flush, for_backup=for_backup) for volume in volumes]
+            )
         drafts = [
             SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
             for volume, done in zip(volumes, flushed, strict=True)
@@ -138,12 +146,12 @@ class Snapshots:
             if existing := self._find_existing(volumes, name, group_name, unique_name):
                 return existing
             if not unique_name:
-                return await self.take(drafts, timeout)
+                return await self.take(drafts, timeout, holder)
             if name in self._names_being_taken:
                 raise Unavailable("another snapshot with this name is being taken", where=name, todo="Retry")
             self._names_being_taken.add(name)
             try:
-                return await self.take(drafts, timeout)
+                return await self.take(drafts, timeout, holder)
             finally:
                 self._names_being_taken.remove(name)
 
@@ -194,11 +202,17 @@ class Snapshots:
             return True
         return not skip_flush and await self._flushes.flush(entry)
 
-    def _check_ready(self, volume: int) -> EntryRecord:
+    def _check_ready(self, volume: int, holder: str = "") -> EntryRecord:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
         restore_findings.check_nothing_skipped(self._tables, "take a snapshot")
+        if not holder:
+            standby.check_not_held(entry.attached_node, "take a snapshot, a clone or a backup of", where)
+        elif entry.attached_node != holder:
+            raise FailedPrecondition(
+                f"cannot take a snapshot: the volume is no longer attached to {holder}", where=where, todo="Retry"
+            )
         if entry.pending_restore is not None:
             raise FailedPrecondition(
                 "cannot take a snapshot, a clone or a backup: the volume is still being restored from a backup",
@@ -213,7 +227,7 @@ class Snapshots:
             )
         return entry
 
-    async def take(self, drafts: Sequence[SnapshotRecord], timeout: float) -> list[SnapshotRecord]:
+    async def take(self, drafts: Sequence[SnapshotRecord], timeout: float, holder: str = "") -> list[SnapshotRecord]:
         """Take the snapshots, and store them with their number, size and time. The caller holds the volumes' locks."""
         context = self._context
         entries, snapshots, cuts = [], [], []
@@ -221,7 +235,7 @@ class Snapshots:
         # Equal times show that snapshots were taken together.
         now_ms = context.now_ms()
         for draft in drafts:
-            entry = self._check_ready(draft.volume)
+            entry = self._check_ready(draft.volume, holder)
             sn, version = context.next_epoch(max(entry.sn, 1) - 1), context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
             snapshot = replace(draft, sn=sn, size=entry.size, created_ms=now_ms)

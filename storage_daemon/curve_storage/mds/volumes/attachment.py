@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from curve_storage import standby
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
@@ -107,7 +108,16 @@ class Attachments:
         self._sessions = sessions
 
     async def attach(
-        self, path: str, entry_id: int, *, node: str, read_only: bool, force: bool, timeout: float, by: str = ""
+        self,
+        path: str,
+        entry_id: int,
+        *,
+        node: str,
+        read_only: bool,
+        force: bool,
+        timeout: float,
+        by: str = "",
+        from_node: str = "",
     ) -> EntryRecord:
         """Attach a volume to a node, and return the volume once previous writers are fenced.
 
@@ -119,10 +129,12 @@ class Attachments:
             force: Take the volume over if it is attached to another node.
             timeout: Seconds to wait for fencing.
             by: Who requests the attachment; see `attached_by`.
+            from_node: Take the volume over from this node, and from no other.
 
         Raises:
             InUse: The volume is shared, or it is attached to another node and `force` is not set.
-            FailedPrecondition: The volume is attached to this node in the other access mode.
+            FailedPrecondition: The volume is attached to this node in the other access mode, is not attached to
+                `from_node`, or is a standby volume.
         """
         _require_node_name(node, path)
         entry = self._namespace.find_volume(path, entry_id)
@@ -144,7 +156,13 @@ class Attachments:
                         todo=f"Detach it first: curve volume detach {where}",
                     )
                 return await self.fence(entry, timeout)
-            if entry.attached_node and not force:
+            if not from_node:
+                standby.check_not_held(entry.attached_node, "attach", where)
+            elif entry.attached_node != from_node:
+                raise FailedPrecondition(
+                    f"cannot take the volume over: it is no longer attached to {from_node}", where=where, todo="Retry"
+                )
+            if entry.attached_node and not (force or from_node):
                 raise InUse(
                     f"the volume is attached to node {entry.attached_node}",
                     where=where,
@@ -176,6 +194,7 @@ class Attachments:
         entry = self._namespace.find_volume(path, entry_id)
         async with context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
+            standby.check_not_held(entry.attached_node, "attach", context.tables.path(entry))
             # The client of a shared volume waits for as long as it cannot open it, so a missing key must fail here.
             context.data_key_of(entry)
             wanted = SharedAttachment(context.next_epoch(entry.epoch), explicit, read_only, by)
@@ -217,6 +236,8 @@ class Attachments:
                 return entry
             if not entry.attached_node or (node and node != entry.attached_node):
                 return entry
+            if not node:
+                standby.check_not_held(entry.attached_node, "release", self._context.tables.path(entry))
             self._context.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
             # The node knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
             # attachment starts a new one.
@@ -293,6 +314,8 @@ class Attachments:
             check_node(entry, node)
             where = self._context.tables.path(entry)
             self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
+            if not epoch:
+                standby.check_not_held(entry.attached_node, "open", where)
             if write and entry.read_only_attach:
                 raise PermissionDenied(
                     f"the volume is attached read-only to node {entry.attached_node}",

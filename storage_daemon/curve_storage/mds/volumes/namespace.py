@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage import sector_size, snapshot_space
+from curve_storage import sector_size, snapshot_space, standby
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -321,7 +321,8 @@ class Namespace:
                 )
 
     def check_unused(self, entry: EntryRecord, where: str) -> None:
-        """Raise InUse if the volume is attached or open for writing."""
+        """Raise InUse if the volume is attached or open for writing, and FailedPrecondition for a standby volume."""
+        standby.check_not_held(entry.attached_node, "delete or roll back", where)
         if entry.nodes:
             raise InUse(
                 f"the volume is attached to node {', '.join(entry.nodes)}",

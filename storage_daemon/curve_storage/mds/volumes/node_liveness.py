@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from curve_storage import standby
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, MountRecord, SessionRecord
@@ -70,8 +71,8 @@ class NodeLiveness:
         now, result = self._context.clock.monotonic(), dict[str, NodeHoldings]()
         for entry in self._context.tables.entries.values():
             for node in entry.nodes:
-                # An attachment that holds an object server's address does not belong to a node.
-                if not entry.deleted_ms and not address_of(node):
+                # The attachment of an object server or of a replication does not belong to a node.
+                if not entry.deleted_ms and not address_of(node) and not standby.is_holder(node):
                     result.setdefault(node, NodeHoldings()).volumes.append(entry)
         for mount in self._context.tables.mounts.values():
             result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)

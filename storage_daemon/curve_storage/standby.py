@@ -1,0 +1,37 @@
+"""The attachments with which a replication keeps nodes away from its standby volumes.
+
+A standby volume is attached to a *holder*, whose name takes the place of a node's. Only a request that names the holder
+can take the volume over, release it or take a snapshot of it, because it may contain half of a point.
+"""
+
+from __future__ import annotations
+
+from curve_storage.errors import FailedPrecondition
+
+_PREFIX = "replication:"
+
+
+def make_holder(replication: str, content: str) -> str:
+    """Return the name of a holder, which records what its volume contains."""
+    return f"{_PREFIX}{replication}:{content}"
+
+
+def is_holder(node: str) -> bool:
+    return node.startswith(_PREFIX)
+
+
+def content_of(node: str) -> str:
+    """Return the `content` that `make_holder` was given, or an empty string for the name of a real node."""
+    return node.rpartition(":")[2] if is_holder(node) else ""
+
+
+def check_not_held(node: str, operation: str, where: str) -> None:
+    """Raise FailedPrecondition if `node`, to which a volume is attached, is a holder."""
+    if is_holder(node):
+        name = node.split(":")[1]
+        raise FailedPrecondition(
+            f"cannot {operation} the volume: it is a standby copy that replication {name} writes to",
+            where=where,
+            todo=f"To fail over to this site, run `curve replication promote {name}`, on Kubernetes as `kubectl curve "
+            f"replication promote {name}`. To test the data, clone one of the volume's snapshots",
+        )
