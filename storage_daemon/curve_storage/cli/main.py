@@ -38,6 +38,7 @@ from curve_storage.cli.commands import (
     key,
     metadata,
     playground,
+    replication,
     scheduler,
     snapshot,
     status,
@@ -63,6 +64,7 @@ filesystem_partitions.register(filesystem.app)
 filesystem_space.register(filesystem.app)
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(backup.app, name="backup")
+app.add_typer(replication.app, name="replication")
 app.add_typer(key.app, name="key")
 filesystem_tools.register(filesystem.app)
 filesystem.app.command("warmup")(warmup.warmup)

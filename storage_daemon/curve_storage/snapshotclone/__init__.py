@@ -11,5 +11,7 @@ from the descriptions that `known_backups` caches.
 
 Backups of the cluster's metadata are made by `metadata_schedule`, and `metadata_store` keeps them in the same store.
 
+The package `replication` keeps copies of volumes at a standby site, through the same store.
+
 The *backup store* is the object store that the documentation and the CurveCluster call the *backup target*.
 """

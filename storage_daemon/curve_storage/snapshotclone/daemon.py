@@ -15,8 +15,10 @@ from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
+from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.objectstore.location import open_store
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
+from curve_storage.proto.replications_pb2_grpc import add_ReplicationsServicer_to_server
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone import metadata_store
 from curve_storage.snapshotclone.collector import Collector
@@ -26,9 +28,12 @@ from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.metadata_store import MetadataStore
 from curve_storage.snapshotclone.metrics import BackupMetrics
+from curve_storage.snapshotclone.replication import bucket
+from curve_storage.snapshotclone.replication.manager import ReplicationManager
+from curve_storage.snapshotclone.replication.metrics import ReplicationMetrics
 from curve_storage.snapshotclone.repository import PREFIX, Repository, within
 from curve_storage.snapshotclone.rest_server import RestServer
-from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.service import BackupsService, ReplicationsService
 from curve_storage.snapshotclone.supervisor import Supervisor
 from curve_storage.snapshotclone.tasks import TaskTable
 from curve_storage.telemetry import logs, metrics
@@ -61,14 +66,17 @@ class SnapshotCloneDaemon:
         self._store_options: dict[str, str] = {}
         self._repository: Repository | None = None
         self._metadata_store: MetadataStore | None = None
+        self._replication_store: DirectoryListingStore | None = None
         if (store := config.store) is not None:
             self._store_options = store.read_options()
             objects = open_store(store.location, PREFIX, self._store_options)
             self._repository = repository = Repository(objects, store.timeout, config.read_sealer())
             objects = open_store(store.location, metadata_store.PREFIX, self._store_options)
             self._metadata_store = MetadataStore(objects, store.timeout, lambda: repository.sealer)
+            self._replication_store = open_store(store.location, bucket.PREFIX, self._store_options)
         self._store_error = "the backup store has not responded yet" if store else None
         self._manager: Manager | None = None
+        self._replications: ReplicationManager | None = None
 
     def reload(self, config: SnapshotCloneConfig) -> None:
         """Adopt the etcd endpoints of `config` and reread credentials and keys. Other changes need a restart."""
@@ -98,6 +106,8 @@ class SnapshotCloneDaemon:
                 stack.push_async_callback(close)
             server = create_server()
             add_BackupsServicer_to_server(BackupsService(self._get_manager, tls=config.tls is not None), server)
+            replications = ReplicationsService(self._get_replications, tls=config.tls is not None)
+            add_ReplicationsServicer_to_server(replications, server)
             listen(server, config.listen, config.tls)
             await server.start()
             stack.push_async_callback(server.stop, 0.2)
@@ -116,6 +126,11 @@ class SnapshotCloneDaemon:
             raise NotLeader(f"snapshotclone instance {self._config.name} is not active", todo="Retry the request")
         return self._manager
 
+    def _get_replications(self) -> ReplicationManager:
+        self._get_manager()
+        assert self._replications is not None
+        return self._replications
+
     async def _lead(self) -> None:
         while True:
             await self._election.campaign()
@@ -128,7 +143,10 @@ class SnapshotCloneDaemon:
                 if self._repository is not None:
                     self._repository.expire_listing()
                 await manager.runner.resume()
-                self._manager = manager
+                replications = ReplicationManager(context, self._replication_store)
+                self._manager, self._replications = manager, replications
+                background.spawn(replications.run())
+                background.spawn(ReplicationMetrics(replications.summarize).run())
                 background.spawn(self._expire_tasks(manager))
                 background.spawn(Supervisor(context, manager.runner).run())
                 if self._repository is not None:

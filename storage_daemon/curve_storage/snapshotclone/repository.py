@@ -411,18 +411,8 @@ class Repository:
         )
 
     async def _list(self, directory: str) -> dict[str, int]:
-        """Return the sizes of the objects in a directory, by their names within it."""
         await self._prepare()
-        found: dict[str, int] = {}
-        after, prefix = "", f"{directory}/"
-        while page := await self._limited(self._store.listing(after, directory=directory)):
-            if (last := max(name for name, _ in page)) <= after:
-                raise Unavailable(
-                    "the store repeats a page of a listing", where=self.where, todo="Check the store and any proxy"
-                )
-            found.update((name.removeprefix(prefix), size) for name, size in page if name.startswith(prefix))
-            after = last
-        return found
+        return await list_directory(self._store, directory, self._timeout)
 
     async def _get(self, name: str, offset: int, length: int) -> bytes:
         await self._prepare()
@@ -490,6 +480,20 @@ def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:
         run.append(position)
     if run:
         yield run
+
+
+async def list_directory(store: DirectoryListingStore, directory: str, timeout: float) -> dict[str, int]:
+    """Return the sizes of the objects in a directory, by their names within it. `timeout` is for each page."""
+    found: dict[str, int] = {}
+    after, prefix = "", f"{directory}/"
+    while page := await within(timeout, store.listing(after, directory=directory), store.where):
+        if (last := max(name for name, _ in page)) <= after:
+            raise Unavailable(
+                "the store repeats a page of a listing", where=store.where, todo="Check the store and any proxy"
+            )
+        found.update((name.removeprefix(prefix), size) for name, size in page if name.startswith(prefix))
+        after = last
+    return found
 
 
 async def within(seconds: float, request: Awaitable[T], where: str) -> T:

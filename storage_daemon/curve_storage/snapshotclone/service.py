@@ -8,16 +8,27 @@ from typing import Any
 
 from curve_storage.errors import PermissionDenied
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.proto import backups_pb2_grpc, mds_pb2
+from curve_storage.proto import backups_pb2_grpc, mds_pb2, replications_pb2, replications_pb2_grpc
 from curve_storage.rpc import caller_identity
 from curve_storage.snapshotclone import rest_actions
 from curve_storage.snapshotclone.catalog import error_message, task_state
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.replication.manager import ReplicationManager
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.units import CHUNK_SIZE, MiB
 
 PAGE_BYTES = MiB
+
+
+def _check_caller(context: Any, subject: str, *also_allowed: caller_identity.Caller) -> None:
+    names = context.auth_context().get("x509_subject_alternative_name", ())
+    caller = caller_identity.identify([name.decode(errors="replace") for name in names], require_role=True)
+    if caller not in (caller_identity.ADMINISTRATOR, *also_allowed):
+        raise PermissionDenied(
+            f"the certificate of a {caller.role.value} does not allow access to {subject}",
+            todo=f"Use a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
+        )
 
 
 class BackupsService(backups_pb2_grpc.BackupsServicer):
@@ -29,13 +40,7 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     def _authorize(self, context: Any, *also_allowed: caller_identity.Caller) -> Manager:
         if self._tls:
-            names = context.auth_context().get("x509_subject_alternative_name", ())
-            caller = caller_identity.identify([name.decode(errors="replace") for name in names], require_role=True)
-            if caller not in (caller_identity.ADMINISTRATOR, *also_allowed):
-                raise PermissionDenied(
-                    f"the certificate of a {caller.role.value} does not allow access to backups",
-                    todo=f"Use a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
-                )
+            _check_caller(context, "backups", *also_allowed)
         return self._get_manager()
 
     async def GetStatus(self, request: mds_pb2.Empty, context: Any) -> pb.BackupStatus:
@@ -109,6 +114,33 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
     async def Rest(self, request: pb.RestRequest, context: Any) -> pb.RestReply:
         reply = await rest_actions.perform(self._authorize(context), request.user, request.parameters)
         return pb.RestReply(json=json.dumps(reply))
+
+
+class ReplicationsService(replications_pb2_grpc.ReplicationsServicer):
+    """Implements replications.proto. `get_manager` raises NotLeader unless this instance is active."""
+
+    def __init__(self, get_manager: Callable[[], ReplicationManager], *, tls: bool) -> None:
+        self._get_manager = get_manager
+        self._tls = tls
+
+    def _authorize(self, context: Any, *also_allowed: caller_identity.Caller) -> ReplicationManager:
+        if self._tls:
+            _check_caller(context, "replications", *also_allowed)
+        return self._get_manager()
+
+    async def Apply(self, request: replications_pb2.ApplyRequest, context: Any) -> replications_pb2.Replication:
+        return await self._authorize(context).apply(request)
+
+    async def Get(self, request: replications_pb2.ReplicationRef, context: Any) -> replications_pb2.Replication:
+        return await self._authorize(context, caller_identity.VIEWER).get(request.name)
+
+    async def List(self, request: mds_pb2.Empty, context: Any) -> replications_pb2.ListReplicationsReply:
+        manager = self._authorize(context, caller_identity.VIEWER)
+        return replications_pb2.ListReplicationsReply(replications=await manager.list_all())
+
+    async def Delete(self, request: replications_pb2.ReplicationRef, context: Any) -> mds_pb2.Empty:
+        await self._authorize(context).delete(request.name)
+        return mds_pb2.Empty()
 
 
 def _target(target: pb.Target) -> TargetVolume:

@@ -76,6 +76,36 @@ def _holds_snapshot(task: Task) -> bool:
     return task.temporary_snapshot and bool(task.source.sn) and task.step in ("upload", "create", "fill")
 
 
+@dataclass(frozen=True)
+class ShortDisk:
+    """The fullest disk of a volume. `used` is a fraction, and the MDS blocks the writes of a volume at risk soon."""
+
+    id: int
+    used: float
+    is_volume_at_risk: bool
+
+
+async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict[int, ShortDisk]:
+    """Return the fullest disk of each of these volumes that has a disk with little free space."""
+    if not volumes:
+        return {}
+    listed = (await context.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())).chunkservers
+    disks = [each for each in listed if _used_fraction(each) > _WATCHED_DISK]
+    if not disks:
+        return {}
+    placement, bitmaps = await context.mds.topology.GetPlacement(mds_pb2.Empty()), defaultdict[int, int](int)
+    async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
+        for member in replica_set.members:
+            bitmaps[member] |= 1 << position
+    at_risk, found = set(placement.volumes_at_risk), {}
+    disks.sort(key=_used_fraction, reverse=True)
+    async for volume in cooperatively(volumes):
+        used = int.from_bytes(placement.volumes.get(volume, b""), "little")
+        if (disk := next((each for each in disks if bitmaps[each.id] & used), None)) is not None:
+            found[volume] = ShortDisk(disk.id, _used_fraction(disk), volume in at_risk)
+    return found
+
+
 class Supervisor:
     """Checks the deadlines of the running tasks and the space that their snapshots take."""
 
@@ -119,29 +149,15 @@ class Supervisor:
     async def check_disks(self) -> None:
         """Fail the tasks whose temporary snapshot of a volume is on disks that are running out of space."""
         runs = [run for run in self._runner.list_runs() if _holds_snapshot(run.task) and not run.task.source.filesystem]
-        if not runs:
-            return
-        mds = self._context.mds
-        listed = (await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())).chunkservers
-        disks = [each for each in listed if _used_fraction(each) > _WATCHED_DISK]
-        if not disks:
-            return
-        placement, bitmaps = await mds.topology.GetPlacement(mds_pb2.Empty()), defaultdict[int, int](int)
-        async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
-            for member in replica_set.members:
-                bitmaps[member] |= 1 << position
-        at_risk = set(placement.volumes_at_risk)
-        disks.sort(key=_used_fraction, reverse=True)
+        disks = await find_short_disks(self._context, [run.task.source.volume_id for run in runs])
         async for run in cooperatively(runs):
-            used = int.from_bytes(placement.volumes.get(run.task.source.volume_id, b""), "little")
-            disk = next((each for each in disks if bitmaps[each.id] & used), None)
-            if disk is None:
+            if (disk := disks.get(run.task.source.volume_id)) is None:
                 continue
-            is_full, is_at_risk = _used_fraction(disk) > FULL, run.task.source.volume_id in at_risk
-            if (self._is_failing(run) and _used_fraction(disk) > NEARLY_FULL_DISK) or (
-                (is_full or is_at_risk) and await self._takes_space(run.task, is_full=is_full)
+            is_full = disk.used > FULL
+            if (self._is_failing(run) and disk.used > NEARLY_FULL_DISK) or (
+                (is_full or disk.is_volume_at_risk) and await self._takes_space(run.task, is_full=is_full)
             ):
-                await self._fail_for_space(run, f"chunkserver {disk.id}", _used_fraction(disk))
+                await self._fail_for_space(run, f"chunkserver {disk.id}", disk.used)
 
     async def _takes_space(self, task: Task, *, is_full: bool) -> bool:
         """Return whether a snapshot can be in the way of writes. That of an idle volume is not, even on a full disk."""

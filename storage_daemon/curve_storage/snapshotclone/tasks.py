@@ -169,16 +169,16 @@ class TaskTable:
 
     async def read_state(self, name: str, kind: type[T]) -> T | None:
         """Return a record of `write_state`, or None if there is none or it is damaged."""
-        pairs, _ = await self._etcd.get_prefix(_STATE_PREFIX + name.encode())
-        for pair in pairs:
-            if pair.value[:4] == _checksum(pair.value[4:]):
-                with suppress(msgspec.DecodeError):
-                    return msgspec.json.decode(pair.value[4:], type=kind)
-        return None
+        return next(iter((await self.read_states(name, kind)).values()), None)
 
-    async def write_state(self, name: str, value: msgspec.Struct) -> None:
-        """Store the progress of the service's background work."""
-        await self._commit({}, {_STATE_PREFIX + name.encode(): msgspec.json.encode(value)})
+    async def read_states(self, prefix: str, kind: type[T]) -> dict[str, T | None]:
+        """Return the records of `write_state` whose names start with `prefix`, by name. A damaged one is None."""
+        pairs, _ = await self._etcd.get_prefix(_STATE_PREFIX + prefix.encode())
+        return {pair.key.removeprefix(_STATE_PREFIX).decode(): _decode_state(pair.value, kind) for pair in pairs}
+
+    async def write_state(self, name: str, value: msgspec.Struct | None) -> None:
+        """Store the progress of the service's background work. None deletes the record."""
+        await self._commit({}, {_STATE_PREFIX + name.encode(): b"" if value is None else msgspec.json.encode(value)})
 
     async def _commit(self, changes: dict[str, Task | None], states: dict[bytes, bytes] | None = None) -> None:
         async def commit() -> None:
@@ -200,6 +200,12 @@ class TaskTable:
 
         # Cancelling a commit would leave its outcome unknown, which ends the leadership.
         await asyncio.shield(commit())
+
+
+def _decode_state(stored: bytes, kind: type[T]) -> T | None:
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(stored[4:], type=kind) if stored[:4] == _checksum(stored[4:]) else None
+    return None
 
 
 def _checksum(body: bytes) -> bytes:

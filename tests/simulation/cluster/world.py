@@ -55,10 +55,10 @@ class Violation(AssertionError):
 class World:
     """The simulated machines, their network and the trace of events."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, scheduler: Scheduler | None = None) -> None:
         self.seed = seed
         self.rng = random.Random(seed)
-        self.scheduler = Scheduler()
+        self.scheduler = scheduler or Scheduler()
         self.events = 0
         self.calm = False
         """Whether the faults have ended and the clients have been told to stop."""

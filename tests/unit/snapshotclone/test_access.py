@@ -18,14 +18,14 @@ from curve_operator.pki import authority
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader, PermissionDenied, Unauthenticated
-from curve_storage.proto import backups_pb2, backups_pb2_grpc
+from curve_storage.proto import backups_pb2, backups_pb2_grpc, replications_pb2, replications_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone import rest_server
 from curve_storage.snapshotclone.config import RestConfig
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.manager import Manager
-from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.service import BackupsService, ReplicationsService
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.wire.tls import SERVER_NAME
 from tests.support.idle_connections import idle_connections, is_closed
@@ -60,6 +60,7 @@ async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], er
 
     server = create_server()
     backups_pb2_grpc.add_BackupsServicer_to_server(BackupsService(stand_by, tls=True), server)
+    replications_pb2_grpc.add_ReplicationsServicer_to_server(ReplicationsService(stand_by, tls=True), server)
     address = f"127.0.0.1:{listen(server, '127.0.0.1:0', certify(tmp_path / 'server', SERVER_NAME))}"
     await server.start()
     client = MdsClient([address], tls=certify(tmp_path / "client", *names))
@@ -69,6 +70,10 @@ async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], er
             with pytest.raises(
                 NotLeader if names == ["curve:viewer"] and method.name in ("List", "GetStatus") else error
             ):
+                await client.call_instance(address, f"/{service.full_name}/{method.name}", b"", 30)
+        service = replications_pb2.DESCRIPTOR.services_by_name["Replications"]
+        for method in service.methods:
+            with pytest.raises(NotLeader if names == ["curve:viewer"] and method.name in ("List", "Get") else error):
                 await client.call_instance(address, f"/{service.full_name}/{method.name}", b"", 30)
     finally:
         await client.close()

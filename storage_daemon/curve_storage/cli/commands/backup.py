@@ -61,7 +61,7 @@ TASK_COLUMNS = (
 
 
 @asynccontextmanager
-async def _connect(config: Path | None) -> AsyncIterator[BackupClient]:
+async def connect_service(config: Path | None) -> AsyncIterator[BackupClient]:
     async with connect_mds(config) as mds:
         yield BackupClient(mds, load_client_config(config).tls)
 
@@ -126,7 +126,7 @@ def create(
         default_name = source.rpartition("@")[2] if "@" in source else f"{datetime.now(UTC):%Y%m%d-%H%M%S}"
         settings = pb.CreateBackupRequest(name=name or default_name, labels=parse_labels(label or []), full=full)
         requests, made = await _resolve_source(cluster, source), []
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             listed = await client.list_backups(name=settings.name)
             finished = {each.id for each in listed if each.state == pb.STATE_DONE}
             for request in requests:
@@ -207,7 +207,7 @@ def list_backups(
     """List the backups in the store, including those that other clusters made."""
 
     async def work() -> list[pb.Backup]:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             return await client.list_backups(volume_path=volume, labels=parse_labels(label or []))
 
     backups = run(work())
@@ -224,7 +224,7 @@ def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOp
     """Read a whole backup and name its missing or damaged objects. The exit status is 8 if there are any."""
 
     async def work() -> pb.Task:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             task = await client.rpc.Verify(pb.BackupRef(backup=backup))
             return await _follow(client, task.id, f"Verifying {backup}", check=False)
 
@@ -274,7 +274,7 @@ def restore(
     )
 
     async def work() -> None:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             found = pb.Backup(id=backup)
             # An instant restore whose backup has vanished can still be told to accept the loss.
             with suppress(NotFound) if partial else nullcontext():
@@ -308,7 +308,7 @@ def delete(
     """Delete a backup. Others stay valid, and the data that none of them uses is deleted one to two days later."""
 
     async def work() -> None:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             task = await client.rpc.Delete(pb.BackupRef(backup=backup))
             if wait:
                 task = await _follow(client, task.id, f"Deleting {backup}")
@@ -322,7 +322,7 @@ def tasks(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> N
     """List running and recent backups, restores and copies, with the reason for any delay or failure."""
 
     async def work() -> None:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             reply = await client.rpc.ListTasks(mds_pb2.Empty())
         _show_list(list(map(message_to_dict, reply.tasks)), TASK_COLUMNS, output, "There are no recent tasks.")
 
@@ -334,7 +334,7 @@ def cancel(task: Annotated[str, typer.Argument(help="The task's ID.")], config: 
     """Stop a task. What it has written so far is removed in the background."""
 
     async def work() -> None:
-        async with _connect(config) as client:
+        async with connect_service(config) as client:
             await client.rpc.CancelTask(pb.TaskRef(id=task))
 
     run(work())
@@ -343,6 +343,6 @@ def cancel(task: Annotated[str, typer.Argument(help="The task's ID.")], config: 
 
 async def copy_volume(config: Path | None, volume: mds_pb2.VolumeRef, sn: int, target: pb.Target) -> pb.Task:
     """Copy a snapshot, or the volume itself if `sn` is 0, into a new volume of any pool, and wait for it."""
-    async with _connect(config) as client:
+    async with connect_service(config) as client:
         task = await client.rpc.Copy(pb.CopyRequest(volume=volume, sn=sn, target=target))
         return await _follow(client, task.id, f"Copying to {target.path}")

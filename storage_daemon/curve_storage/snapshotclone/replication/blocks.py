@@ -1,0 +1,97 @@
+"""Read changed blocks from a snapshot and write them to a volume, in batches of bounded size."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.block.client.split import split_range
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.snapshotclone.replication.format import BATCH_BYTES, MAX_EXTENTS, Extent
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, KiB, MiB
+
+_MAX_GAP_BYTES = 32 * KiB
+"""Changed ranges that are at most this far apart are read with one request."""
+_CONCURRENT_READS = 8
+_CONCURRENT_WRITES = 64
+
+
+@dataclass
+class Batch:
+    """The changes from `start` to `end` of a volume, as (offset, length) ranges. `size` is the total of `written`."""
+
+    start: int
+    end: int
+    written: list[tuple[int, int]] = field(default_factory=list)
+    discarded: list[tuple[int, int]] = field(default_factory=list)
+    size: int = 0
+
+
+async def divide(
+    reader: SnapshotReader, changes: AsyncIterable[ChunkChange], start: int = 0
+) -> AsyncGenerator[Batch, None]:
+    """Yield at least one batch, and as many as cover a snapshot from `start` on. Blocks without data are discarded."""
+    batch, with_data = Batch(start, reader.size), dict[int, int]()
+    async for change in changes:
+        if change.index not in with_data:
+            with_data = await reader.written_blocks(change.index // CHUNKS_PER_SEGMENT)
+        skipped = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
+        changed = change.bitmap >> skipped << skipped
+        written = changed & with_data[change.index]
+        ranges = [(offset, length, 0) for offset, length in replace(change, bitmap=changed ^ written).extents()]
+        for extent in replace(change, bitmap=written).extents():
+            ranges += [(offset, length, length) for offset, length in split_range(*extent, MiB)]
+        for offset, length, size in sorted(ranges):
+            if batch.size + size > BATCH_BYTES or len(batch.written) + len(batch.discarded) == MAX_EXTENTS:
+                yield replace(batch, end=offset)
+                batch = Batch(offset, reader.size)
+            (batch.written if size else batch.discarded).append((offset, length))
+            batch.size += size
+    yield batch
+
+
+async def read(reader: SnapshotReader, batch: Batch) -> list[Extent]:
+    """Return the extents of a batch, in the order of their offsets."""
+    extents = [Extent(offset, length, b"") for offset, length in batch.discarded]
+    spans: list[list[tuple[int, int]]] = []
+    for offset, length in batch.written:
+        if not spans or offset - sum(spans[-1][-1]) > _MAX_GAP_BYTES or offset + length - spans[-1][0][0] > MiB:
+            spans.append([])
+        spans[-1].append((offset, length))
+
+    async def work() -> None:
+        while spans:
+            span = spans.pop()
+            first = span[0][0]
+            data = await reader.read(first, sum(span[-1]) - first)
+            extents.extend(Extent(at, length, data[at - first : at - first + length]) for at, length in span)
+
+    await gather_or_cancel(work() for _ in spans[:_CONCURRENT_READS])
+    return sorted(extents, key=lambda each: each.offset)
+
+
+async def write(volume: BlockVolume, extents: Sequence[Extent]) -> None:
+    """Apply extents durably. Small ones share their requests."""
+    for first in range(0, len(extents), _CONCURRENT_WRITES):
+        await gather_or_cancel(_write_one(volume, each) for each in extents[first : first + _CONCURRENT_WRITES])
+
+
+async def _write_one(volume: BlockVolume, extent: Extent) -> None:
+    loop = asyncio.get_running_loop()
+    outcome: asyncio.Future[BaseException | None] = loop.create_future()
+
+    def finish(_result: object, error: BaseException | None) -> None:
+        if not outcome.done():
+            outcome.set_result(error)
+
+    if not extent.data:
+        await volume.discard(extent.offset, extent.length)
+    elif volume.start_write(extent.offset, extent.data, finish):
+        loop.call_soon(volume.submit)
+        if (error := await outcome) is not None:
+            raise error
+    else:
+        await volume.write(extent.offset, extent.data)

@@ -1,0 +1,182 @@
+"""Read and write the objects of replications in the backup store. Each site writes and deletes only its own."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Final, TypeVar
+
+from curve_storage.aio.pacing import batches
+from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.encryption import Sealer
+from curve_storage.errors import AlreadyExists, Corruption, NotFound
+from curve_storage.objectstore.api import DirectoryListingStore
+from curve_storage.snapshotclone.context import TermContext, no_store_error
+from curve_storage.snapshotclone.replication import format, metrics
+from curve_storage.snapshotclone.replication.format import Changes, State
+from curve_storage.snapshotclone.repository import UNREADABLE, list_directory, within
+from curve_storage.snapshotclone.slots import TransferSlots, TransferState
+from curve_storage.units import KiB
+
+T = TypeVar("T")
+PREFIX: Final = "replications"
+"""The directory below the configured location that holds all objects."""
+_STATE_TIMEOUT_SECONDS: Final = 10.0
+"""Short, because a forced promotion waits this long for a store that does not answer."""
+_USUAL_STATE_BYTES: Final = 128 * KiB
+_DELETE_BATCH: Final = 500
+_CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z-]{1,64}")
+_CHANGES: Final = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16}){2}")
+
+
+class SharedStore:
+    """The store and the limits that all replications share. Backups have their own limits, and so delay no point."""
+
+    def __init__(self, context: TermContext, store: DirectoryListingStore | None) -> None:
+        self._context = context
+        self._store = store
+        self._is_prepared = False
+        self._accepted: Sealer | None = None
+        self._slots = TransferSlots(2 * context.config.parallel_chunks)
+        self._rate_limit = TokenBucket(context.config.bytes_per_second, context.clock.monotonic())
+        self.timeout = context.config.store.timeout if context.config.store else _STATE_TIMEOUT_SECONDS
+
+    def hold_slot(self, state: TransferState) -> AbstractAsyncContextManager[None]:
+        """Wait until the limits on memory and rate allow the transfer of one object."""
+        return self._slots.hold(state, lambda: self._rate_limit.take(0, self._context.clock.monotonic()))
+
+    def charge(self, size: int) -> None:
+        """Count `size` bytes towards the rate limit, which delays later transfers."""
+        self._rate_limit.take(size, self._context.clock.monotonic())
+
+    async def open(self) -> DirectoryListingStore:
+        if self._store is None:
+            raise no_store_error()
+        if not self._is_prepared:
+            await within(_STATE_TIMEOUT_SECONDS, self._store.prepare(), self._store.where)
+            self._is_prepared = True
+        return self._store
+
+    async def read(self, path: str, kind: type[T], timeout: float) -> tuple[T, int]:
+        """Return an object and its stored size. Raise NotFound, Unavailable or one of UNREADABLE."""
+        store = await self.open()
+        # The S3 client makes a request for a large range wait behind other downloads.
+        for length in (_USUAL_STATE_BYTES, format.MAX_OBJECT_BYTES) if kind is State else (format.MAX_OBJECT_BYTES,):
+            if len(stored := bytes(await within(timeout, store.get(path, 0, length), store.where))) < length:
+                break
+        try:
+            value = await asyncio.to_thread(format.unseal, stored, path, self._context.repository.sealer, kind)
+        except UNREADABLE as error:
+            raise type(error)(
+                f"cannot use this object of the other site: {error.what}",
+                where=f"{store.where}/{path}",
+                todo=error.todo or "Check who can write to the store. The other site writes it again if it is running",
+            ) from error
+        return value, len(stored)
+
+    async def write(self, path: str, value: State | Changes, timeout: float) -> int:
+        """Store an object, and return its size."""
+        store = await self.open()
+        if self._accepted is None or self._accepted != self._context.repository.sealer:
+            self._accepted = await self._context.get_accepted_sealer()
+        stored = await asyncio.to_thread(format.seal, value, path, self._accepted)
+        await within(timeout, store.put(path, stored), store.where)
+        return len(stored)
+
+    async def delete(self, paths: Iterable[str]) -> None:
+        store = await self.open()
+        async for batch in batches(paths, _DELETE_BATCH):
+            # A deposed instance stops here, because its successor may need the objects.
+            await self._context.table.confirm_leadership()
+            await within(self.timeout, store.delete(list(batch)), store.where)
+
+
+class Bucket:
+    """The objects of one replication. `peer` is the cluster ID of the other site, or empty while it is unknown."""
+
+    def __init__(self, store: SharedStore, name: str, cluster_id: str) -> None:
+        self.store = store
+        self.peer = ""
+        self._name = name
+        self._own = cluster_id
+        self._states = f"state-{name}"
+        self._stored: dict[str, int] | None = None
+
+    def _data(self, cluster_id: str) -> str:
+        return f"data-{self._name}-{cluster_id}"
+
+    async def read_peer(self) -> State | None:
+        """Return the other site's state, or None if there is no other site.
+
+        Raises:
+            AlreadyExists: Two other sites use the replication's name.
+        """
+        if self.peer:
+            with suppress(NotFound):
+                if (state := await self._read_state(self.peer)).peer in ("", self._own):
+                    return state
+        store = await self.store.open()
+        listed = await list_directory(store, self._states, _STATE_TIMEOUT_SECONDS)
+        others = [each for each in sorted(listed) if each != self._own and _CLUSTER_ID.fullmatch(each)]
+        for other in others:
+            state = await self._read_state(other)
+            if state.peer == self._own or len(others) == 1:
+                self.peer = other
+                return state
+        self.peer = ""
+        if others:
+            raise AlreadyExists(
+                f"a replication has two sites, and the clusters {' and '.join(others[:2])} use this name already",
+                where=store.where,
+                todo="Choose another name, or delete the replication at one of them. If that cluster is lost for good, "
+                f"delete {self._states}/CLUSTER and {self._data('CLUSTER')}/ in the store",
+            )
+        return None
+
+    async def _read_state(self, cluster_id: str) -> State:
+        path = f"{self._states}/{cluster_id}"
+        # A directory store overwrites a file in place, so a read can see half of a write.
+        with suppress(Corruption):
+            return (await self.store.read(path, State, _STATE_TIMEOUT_SECONDS))[0]
+        await asyncio.sleep(0.1)
+        return (await self.store.read(path, State, _STATE_TIMEOUT_SECONDS))[0]
+
+    async def publish(self, state: State) -> None:
+        await self.store.write(f"{self._states}/{self._own}", state, _STATE_TIMEOUT_SECONDS)
+
+    async def read_changes(self, name: str) -> Changes:
+        changes, size = await self.store.read(f"{self._data(self.peer)}/{name}", Changes, self.store.timeout)
+        metrics.transferred.labels("received").inc(size)
+        return changes
+
+    async def write_changes(self, name: str, changes: Changes) -> int:
+        """Store an object, and return its size."""
+        self.forget_listing()
+        size = await self.store.write(f"{self._data(self._own)}/{name}", changes, self.store.timeout)
+        metrics.transferred.labels("sent").inc(size)
+        return size
+
+    def forget_listing(self) -> None:
+        """Make the next `keep_only` ask the store which objects exist."""
+        self._stored = None
+
+    async def keep_only(self, offer: str | None) -> dict[str, int]:
+        """Delete this site's changes except for those of one offer, and return the sizes of those by name."""
+        directory = self._data(self._own)
+        stored, self._stored = self._stored, None
+        if stored is None:
+            stored = await list_directory(await self.store.open(), directory, self.store.timeout)
+        kept = {name: size for name, size in stored.items() if offer and name.startswith(offer)}
+        await self.store.delete(
+            f"{directory}/{name}" for name in stored if name not in kept and _CHANGES.fullmatch(name)
+        )
+        self._stored = kept
+        return kept
+
+    async def clear(self) -> None:
+        """Delete all objects of this site."""
+        await self.store.delete([f"{self._states}/{self._own}"])
+        self.forget_listing()
+        await self.keep_only(None)

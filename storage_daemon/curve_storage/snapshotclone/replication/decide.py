@@ -1,0 +1,239 @@
+"""The decisions of the replication protocol. This module performs no I/O and reads no clock.
+
+The other site's state may be of any age, and an action may be interrupted anywhere. Three rules make that safe:
+
+1. A site deletes a point only when both sites have held a later one, so they always have a point in common. The only
+   exception is a primary whose applications need the space.
+2. A demotion ends with a point, so all that applications have written at a standby is in its newest point, its *head*.
+3. A standby gives up its head only for a point that builds on it or has the same author, or after a forced demotion has
+   preserved that very head.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, Role, State
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site:
+    """What a site knows about itself.
+
+    Attributes:
+        state: Its present state, with the offer that it has uploaded last.
+        published: The state that it has recently written to the store.
+        preserved: The point whose content a forced demotion has kept in diverged snapshots.
+        last_number: The highest number that it has given to a point.
+        busy_points: The points that full copies or backups are reading.
+        is_held: A volume is attached to the replication.
+        is_in_use: A node or a client has a volume.
+        has_lost_final_point: Its volumes are as its demotion left them, but somebody has deleted that point.
+        is_due: The interval has passed, and there are volumes.
+        is_short_of_space: Its points take space that applications need.
+        may_finish: A forced promotion has not tried to receive the last offer yet.
+    """
+
+    state: State
+    desired_role: Role
+    published: State | None = None
+    is_forced: bool = False
+    is_deleting: bool = False
+    preserved: PointId | None = None
+    last_number: int = 0
+    busy_points: frozenset[PointId] = frozenset()
+    is_held: bool = False
+    is_in_use: bool = False
+    has_lost_final_point: bool = False
+    is_due: bool = False
+    is_short_of_space: bool = False
+    may_finish: bool = False
+
+
+@dataclass(frozen=True)
+class TakePoint:
+    """Take a snapshot of all volumes."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class Send:
+    """Upload the changes from `base` to `point`, and make them the site's offer."""
+
+    point: PointId
+    base: PointId | None
+    damage: Damage | None = None
+
+
+@dataclass(frozen=True)
+class Publish:
+    """Write the site's state to the store."""
+
+    state: State
+
+
+@dataclass(frozen=True)
+class Receive:
+    """Return the volumes to the offer's base, apply its changes, and take the snapshots of its point."""
+
+    offer: Offer
+
+
+@dataclass(frozen=True)
+class DeletePoints:
+    """Delete the snapshots of these points."""
+
+    points: tuple[PointId, ...]
+
+
+@dataclass(frozen=True)
+class Demote:
+    """Take the volumes from their nodes, take the final point, and become a standby."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class EndForce:
+    """Use up the force, after keeping the content of `preserve` in diverged snapshots."""
+
+    preserve: PointId | None = None
+
+
+@dataclass(frozen=True)
+class Promote:
+    """Return the volumes to `point`, and become a primary."""
+
+    point: PointId
+    term: int
+
+
+@dataclass(frozen=True)
+class Release:
+    """Let nodes attach the volumes."""
+
+
+@dataclass(frozen=True)
+class Remove:
+    """End the replication at this site."""
+
+
+Action = TakePoint | Send | Publish | Receive | DeletePoints | Demote | EndForce | Promote | Release | Remove
+
+
+def decide(site: Site, peer: State | None) -> Action | None:
+    """Return a site's next action, or None if it must wait. `peer` is the other site's state, if that is known.
+
+    Actions that need no store come first, so that its outage delays neither a failover nor the freeing of space.
+    """
+    if site.is_deleting:
+        return Remove()
+    own = site.state
+    if change := (_change_primary if own.role == "primary" else _change_standby)(site, peer):
+        return change
+    if unneeded := _find_unneeded(site, peer):
+        return DeletePoints(unneeded)
+    send = find_outgoing(own, peer)
+    is_sent = bool(send and own.offer and send == Send(own.offer.point, own.offer.base))
+    if (state := own if is_sent else replace(own, offer=None)) != site.published:
+        return Publish(state)
+    if offer := _find_acceptable(site, peer):
+        return Receive(offer)
+    if send:
+        return None if is_sent else send
+    if own.role == "primary" and peer and peer.role == "standby" and site.is_due and not site.is_short_of_space:
+        return TakePoint(_next_number(site, peer))
+    return None
+
+
+def find_common(own: State, peer: State | None) -> PointId | None:
+    """Return the newest point that both sites hold."""
+    return max(set(own.points) & set(peer.points), default=None) if peer else None
+
+
+def find_outgoing(own: State, peer: State | None) -> Send | None:
+    """Return what the other site needs next. An uploaded offer stays until it is acknowledged or has the wrong base."""
+    if peer is None or peer.role != "standby":
+        return None
+    base, offer = find_common(own, peer), own.offer
+    if offer and offer.base == base and offer.point in own.points and _is_newer(offer.point, peer):
+        return Send(offer.point, base, _find_open_damage(peer, offer))
+    if own.head and own.head.author == own.id and _is_newer(own.head, peer):
+        return Send(own.head, base)
+    return None
+
+
+def find_incoming(own: State, peer: State | None) -> Offer | None:
+    """Return the other site's offer if it is news to this standby."""
+    offer = peer.offer if peer and own.role == "standby" else None
+    return offer if offer and _is_newer(offer.point, own) else None
+
+
+def has_unique_data(site: Site, peer: State | None) -> bool:
+    """Return whether a standby's head may have writes that exist nowhere else."""
+    head = site.state.head
+    if head is None or head == site.preserved:
+        return False
+    return peer is None or not (head in peer.points or head.author == peer.id)
+
+
+def _change_primary(site: Site, peer: State | None) -> Action | None:
+    if site.desired_role == "standby" and (site.is_forced or not site.is_in_use):
+        return Demote(_next_number(site, peer))
+    if site.is_held:
+        return Release()
+    return EndForce() if site.is_forced else None
+
+
+def _change_standby(site: Site, peer: State | None) -> Action | None:
+    head = site.state.head
+    if site.has_lost_final_point:
+        return Demote(_next_number(site, peer))
+    if site.desired_role == "standby":
+        return EndForce(head if has_unique_data(site, peer) else None) if site.is_forced else None
+    term = max(site.state.term, peer.term if peer else 0) + 1
+    if site.is_forced:
+        offer = _find_acceptable(site, peer) if site.may_finish else None
+        # A full copy can take hours, which is worth waiting for only if there is nothing else.
+        if offer and not (head and any(each.is_full for each in offer.volumes)):
+            return Receive(offer)
+        return Promote(head, term) if head else EndForce()
+    if head and peer and peer.role == "standby" and head == peer.head and head.author == peer.id:
+        return Promote(head, term)
+    return None
+
+
+def _find_acceptable(site: Site, peer: State | None) -> Offer | None:
+    own, offer = site.state, find_incoming(site.state, peer)
+    if offer is None or offer.base not in (None, *own.points) or _find_open_damage(own, offer):
+        return None
+    head = own.head
+    return offer if head is None or head in (offer.base, site.preserved) or head.author == offer.point.author else None
+
+
+def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
+    own, common = site.state, find_common(site.state, peer)
+    points = sorted(own.points)
+    if own.role == "primary" and site.is_short_of_space:
+        return tuple(points)
+    if own.role == "standby" and not find_incoming(own, peer):
+        # A drill may be about to clone the point that was the newest a moment ago.
+        points = points[:-2]
+    return tuple(each for each in points if common and each < common and each not in site.busy_points)
+
+
+def _find_open_damage(standby: State, offer: Offer) -> Damage | None:
+    damage = standby.damage
+    return damage if damage and damage.offer == offer.id and damage.id != offer.repaired else None
+
+
+def _is_newer(point: PointId, state: State) -> bool:
+    return all(point.number > each.number for each in state.points)
+
+
+def _next_number(site: Site, peer: State | None) -> int:
+    known = (*site.state.points, *(peer.points if peer else ()))
+    return max([site.last_number, *(each.number for each in known)]) + 1

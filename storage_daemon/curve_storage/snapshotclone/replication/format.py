@@ -1,0 +1,175 @@
+"""The objects through which two sites replicate, without I/O. docs/development/formats.md specifies them."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from curve_storage.client.replications import MAX_DESCRIPTION_BYTES, MAX_VOLUMES
+from curve_storage.encryption import Sealer
+from curve_storage.errors import Corruption
+from curve_storage.snapshotclone.format import compress, decode, decompress
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
+
+T = TypeVar("T")
+BATCH_BYTES: Final = 4 * MiB
+"""The most data in one object, before compression."""
+MAX_EXTENTS: Final = 8192
+MAX_OBJECT_BYTES: Final = BATCH_BYTES + MiB
+MAX_KEY_LENGTH: Final = 253
+MAX_PROBLEM_LENGTH: Final = 1000
+MAX_INTERVAL_SECONDS: Final = 7 * 86400
+
+Role = Literal["primary", "standby"]
+Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+Count = Annotated[int, Meta(ge=0, le=1 << 62)]
+Aligned = Annotated[int, Meta(ge=0, le=1 << 62, multiple_of=BLOCK_SIZE)]
+Name = Annotated[str, Meta(max_length=MAX_KEY_LENGTH)]
+Description = Annotated[str, Meta(max_length=MAX_DESCRIPTION_BYTES)]
+
+
+def derive_id(*parts: object) -> str:
+    """Return an `Id` that depends only on the text of `parts`."""
+    return hashlib.sha256("/".join(map(str, parts)).encode()).hexdigest()[:16]
+
+
+class PointId(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """Identifies a point at both sites.
+
+    Attributes:
+        number: Higher than that of every point that its author knew of.
+        author: The ID of the site that took it.
+        nonce: Random, because a site that has lost its record may use a number again.
+    """
+
+    number: Annotated[int, Meta(ge=0)]
+    author: Id
+    nonce: Annotated[str, Meta(pattern=r"^[0-9a-f]{8}\Z")]
+
+    def __str__(self) -> str:
+        return f"{self.number}-{self.author}-{self.nonce}"
+
+
+class OfferedVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume of an offer.
+
+    Attributes:
+        uid: Identifies the volume at both sites. Unlike `key`, it never passes to another volume.
+        is_full: Its changes apply to an empty volume instead of the offer's base.
+        has_changes: It has objects.
+    """
+
+    uid: Id
+    key: Name
+    description: Description
+    size: Aligned
+    pool: Name
+    encrypted: bool
+    sector_size: Literal[512, 4096]
+    is_full: bool
+    has_changes: bool
+
+
+class Offer(msgspec.Struct, frozen=True, kw_only=True):
+    """A point whose changes since `base` are in the store. `repaired` is the ID of the last damage that it answers."""
+
+    point: PointId
+    base: PointId | None
+    taken_ms: Count = 0
+    changed_bytes: Count = 0
+    uploaded_bytes: Count = 0
+    description: Description = ""
+    volumes: Annotated[tuple[OfferedVolume, ...], Meta(max_length=MAX_VOLUMES)] = ()
+    repaired: Id | None = None
+
+    def __post_init__(self) -> None:
+        if len({each.uid for each in self.volumes}) < len(self.volumes):
+            raise ValueError("a volume is listed twice")
+        if not all(each.key and each.key.isprintable() for each in self.volumes):
+            raise ValueError("a volume has an invalid key")
+
+    @property
+    def id(self) -> str:
+        return derive_id(self.point, self.base)
+
+
+class Damage(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to upload the object that starts at `offset` of a volume again."""
+
+    id: Id
+    offer: Id
+    uid: Id
+    offset: Aligned
+
+
+class State(msgspec.Struct, frozen=True, kw_only=True):
+    """What one site tells the other.
+
+    Attributes:
+        id: Chosen at random when the replication is created at this site.
+        term: Raised by each promotion, so that two primaries can tell which one was promoted last.
+        points: The complete points of which the site has snapshots.
+        peer: The cluster ID of the other site, once it is known.
+        problem: Why the site is failing, for the other site's status.
+    """
+
+    id: Id
+    role: Role
+    term: Annotated[int, Meta(ge=0)]
+    points: Annotated[tuple[PointId, ...], Meta(max_length=1000)] = ()
+    offer: Offer | None = None
+    damage: Damage | None = None
+    peer: Name = ""
+    interval_seconds: Annotated[int, Meta(gt=0, le=MAX_INTERVAL_SECONDS)] = 1
+    problem: Annotated[str, Meta(max_length=MAX_PROBLEM_LENGTH)] = ""
+
+    @property
+    def head(self) -> PointId | None:
+        """The site's newest point."""
+        return max(self.points, default=None)
+
+
+class Extent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A range of a volume and its new content. Empty `data` stands for a discard."""
+
+    offset: Aligned
+    length: Annotated[int, Meta(gt=0, le=CHUNK_SIZE, multiple_of=BLOCK_SIZE)]
+    data: bytes
+
+
+class Changes(msgspec.Struct, frozen=True, array_like=True):
+    """All changes of a volume from the offset in the object's name up to `end`, where the next object starts."""
+
+    end: Aligned
+    extents: Annotated[list[Extent], Meta(max_length=MAX_EXTENTS)]
+
+    def check(self, start: int, size: int) -> None:
+        """Raise Corruption unless this is valid at offset `start` of a volume of `size` bytes."""
+        if not start < self.end <= size:
+            raise Corruption("its range is empty or lies outside the volume")
+        for each in self.extents:
+            if not start <= each.offset <= self.end - each.length or len(each.data) not in (0, each.length):
+                raise Corruption("an extent lies outside its range, overlaps another or has the wrong length")
+            start = each.offset + each.length
+
+
+def changes_name(offer: str, uid: str, start: int) -> str:
+    """Return the name of a `Changes` object within the directory of its site."""
+    return f"{offer}-{uid}-{start:016x}"
+
+
+def seal(value: State | Changes, path: str, sealer: Sealer) -> bytes:
+    """Return the content of an object, which is valid only at `path`."""
+    return sealer.seal(compress(msgspec.msgpack.encode(value)), f"replication/{path}".encode())
+
+
+def unseal(stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
+    """Return what `seal` was given. Raise Corruption, NewerVersion or WrongKey."""
+    message, key = Sealer(sealer.keyring, allow_plain=True).unseal(stored, f"replication/{path}".encode())
+    # Allowing plain backups lets a person restore one. It must not let anybody write to standby volumes.
+    if sealer.keyring and not key:
+        raise Corruption("it is not encrypted, so it may be forged", todo="Give both sites the same keyring")
+    return decode(decompress(message, MAX_OBJECT_BYTES), kind)

@@ -1,0 +1,282 @@
+"""Serve the requests about replications, keep a runner for each, and free their space when applications need it."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import msgspec
+
+from curve_storage import standby
+from curve_storage.aio.tasks import TaskSet, ignore_exception
+from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, NotLeader
+from curve_storage.objectstore.api import DirectoryListingStore
+from curve_storage.proto import mds_pb2
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone import supervisor
+from curve_storage.snapshotclone.context import TermContext, no_store_error
+from curve_storage.snapshotclone.replication import format, records, status
+from curve_storage.snapshotclone.replication.bucket import Bucket, SharedStore
+from curve_storage.snapshotclone.replication.records import Member, Record, Settings
+from curve_storage.snapshotclone.replication.runner import Runner
+from curve_storage.snapshotclone.replication.transfer import check_keyring
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes
+from curve_storage.snapshotclone.volume_steps import get_restore_time
+from curve_storage.telemetry import logs
+
+_RECOVERY = "replication-recovery"
+_VOLUMES_PER_PAGE = 500
+_LATE_INTERVALS = 5
+"""A replication whose last point is older than this many intervals may not keep snapshots on nearly full disks."""
+
+log = logs.get("snapshotclone")
+
+
+class _Recovery(msgspec.Struct, frozen=True):
+    """The time of the last restore of the metadata after which the records were recovered."""
+
+    restored_ms: int = 0
+
+
+class ReplicationManager:
+    """The replications of one term as the active instance. The requests are those of replications.proto."""
+
+    def __init__(self, context: TermContext, store: DirectoryListingStore | None) -> None:
+        self._context = context
+        self._has_store = store is not None
+        self._store = SharedStore(context, store)
+        self._runners: dict[str, Runner] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._requests = TaskSet(ignore_exception)
+        self._loading = asyncio.Lock()
+        self._joining = asyncio.Lock()
+        self._restored_ms: int | None = None
+        self._cluster_id = ""
+        self._is_closed = False
+
+    async def run(self) -> None:
+        """Run all replications until cancelled."""
+        try:
+            while True:
+                try:
+                    await self._load()
+                    await self._check_space()
+                except CurveError as error:
+                    log.warning("failed to check the replications; will retry", error=str(error))
+                await asyncio.sleep(supervisor.ROUND_SECONDS)
+        finally:
+            self._is_closed = True
+            await self._stop(*self._tasks)
+
+    # ---- Requests
+
+    async def apply(self, request: pb.ApplyRequest) -> pb.Replication:
+        # A caller that gives up must not leave a record without its runner.
+        await asyncio.shield(self._requests.spawn(self._apply(request)))
+        return await self._describe(request.name)
+
+    async def _apply(self, request: pb.ApplyRequest) -> None:
+        records.check_request(request)
+        if not self._has_store:
+            raise no_store_error()
+        await self._load()
+        async with self._lock(request.name):
+            if (runner := self._runners.get(request.name)) is None or runner.is_removed:
+                await self._create(request)
+            else:
+                await self._update(runner, request)
+
+    async def get(self, name: str) -> pb.Replication:
+        await self._load()
+        return await self._describe(name)
+
+    async def list_all(self) -> list[pb.Replication]:
+        await self._load()
+        for name in list(self._runners):
+            with suppress(NotFound):
+                await self._find_observed(name)
+        return self.summarize()
+
+    def summarize(self) -> list[pb.Replication]:
+        """Return what is known about all replications, without their descriptions."""
+        runners = [runner for _, runner in sorted(self._runners.items()) if not runner.is_removed]
+        return [status.describe(each, with_descriptions=False) for each in runners]
+
+    async def delete(self, name: str) -> None:
+        await asyncio.shield(self._requests.spawn(self._delete(name)))
+
+    async def _delete(self, name: str) -> None:
+        await self._load()
+        async with self._lock(name):
+            if (runner := self._runners.get(name)) and not runner.local.record.settings.is_deleting:
+                async with self._interrupt(runner):
+                    await runner.local.save(runner.local.record.with_settings(is_deleting=True))
+
+    async def _describe(self, name: str) -> pb.Replication:
+        return status.describe(await self._find_observed(name))
+
+    async def _find_observed(self, name: str) -> Runner:
+        """Return a runner once it has read its volumes, because until then it would report that there are none."""
+        while (runner := self._runners.get(name)) and not runner.is_removed:
+            if runner.is_observed:
+                return runner
+            if self._is_closed:
+                raise NotLeader("this snapshotclone instance is no longer active", todo="Retry the request")
+            if runner.error:
+                raise runner.error
+            await asyncio.sleep(0.02)
+        raise _not_found(name)
+
+    async def _create(self, request: pb.ApplyRequest) -> None:
+        if (role := records.ROLES.get(request.role)) is None:
+            raise _not_found(request.name)
+        now_ms = int(self._context.clock.wall() * 1000)
+        settings = Settings(name=request.name, id=secrets.token_hex(8), created_ms=now_ms, role=role, desired_role=role)
+        listed = await self._find_members(request) if role == "primary" else []
+        record = records.with_request(Record(settings=settings), request, listed)
+        async with self._joining:
+            self._check_free(request.name, listed)
+            await self._context.table.write_state(records.PREFIX + request.name, record)
+            self._start(self._make_runner(record))
+
+    async def _update(self, runner: Runner, request: pb.ApplyRequest) -> None:
+        local = runner.local
+        if local.record.settings.is_deleting:
+            raise FailedPrecondition(
+                "cannot configure the replication: it is being deleted", where=local.name, todo="Wait until it is gone"
+            )
+        listed = await self._find_members(request) if local.record.settings.role == "primary" else []
+        self._check_free(local.name, listed)
+        if records.with_request(local.record, request, listed) != local.record:
+            async with self._interrupt(runner), self._joining:
+                self._check_free(local.name, listed)
+                await local.save(records.with_request(local.record, request, listed))
+                runner.is_observed, runner.error = False, None
+
+    async def _find_members(self, request: pb.ApplyRequest) -> list[Member]:
+        members: dict[int, Member] = {}
+        for each in request.volumes:
+            volume = await self._context.get_volume(each.volume)
+            if volume.directory or volume.deleted_ms or volume.id in members:
+                cause = (
+                    "is a directory" if volume.directory else "is deleted" if volume.deleted_ms else "is listed twice"
+                )
+                raise InvalidArgument(
+                    f"cannot replicate {volume.original_path or volume.path}: it {cause}",
+                    where=request.name,
+                    todo="Correct the list of volumes",
+                )
+            if volume.encrypted:
+                check_keyring(self._context, volume.path)
+            if not volume.attached_node.startswith(standby.make_holder(request.name, "")):
+                standby.check_not_held(volume.attached_node, "replicate", volume.path)
+            uid = format.derive_id(self._cluster_id, volume.id, volume.created_ms, each.key)
+            members[volume.id] = Member(uid=uid, key=each.key, volume_id=volume.id, description=each.description)
+        return list(members.values())
+
+    def _check_free(self, name: str, listed: list[Member]) -> None:
+        keys = {each.volume_id: each.key for each in listed}
+        for other, runner in self._runners.items():
+            for member in runner.local.record.members:
+                if member.volume_id in keys and other != name and not member.has_left:
+                    raise FailedPrecondition(
+                        f"cannot replicate {keys[member.volume_id]}: it belongs to replication {other}",
+                        where=name,
+                        todo="Remove it from one of the two replications",
+                    )
+
+    # ---- Runners
+
+    def _lock(self, name: str) -> asyncio.Lock:
+        return self._context.lock(records.PREFIX + name)
+
+    def _make_runner(self, record: Record) -> Runner:
+        local = LocalVolumes(self._context, record, self._restored_ms or 0)
+        return Runner(local, Bucket(self._store, local.name, self._cluster_id))
+
+    def _start(self, runner: Runner) -> None:
+        self._runners[runner.local.name] = runner
+        if not self._is_closed:
+            self._tasks[runner.local.name] = asyncio.create_task(runner.run())
+
+    async def _stop(self, *names: str) -> None:
+        tasks = [self._tasks.pop(name) for name in names if name in self._tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    @asynccontextmanager
+    async def _interrupt(self, runner: Runner) -> AsyncIterator[None]:
+        """Stop a runner for a while, so that no action outlives the record on which it was decided. Hold its lock."""
+        try:
+            await self._stop(runner.local.name)
+            yield
+        finally:
+            self._start(runner)
+
+    async def _load(self) -> None:
+        """Load the records at the beginning, and again after each restore of the metadata."""
+        context = self._context
+        # The MDS answers this only after any restore has finished.
+        await context.get_volume(mds_pb2.VolumeRef(path="/"))
+        if await get_restore_time(context) == self._restored_ms:
+            return
+        async with self._loading:
+            if (restored_ms := await get_restore_time(context)) == self._restored_ms:
+                return
+            for name in list(self._runners):
+                async with self._lock(name):
+                    await self._stop(name)
+            self._cluster_id = await context.get_cluster_id()
+            states = await context.table.read_states(records.PREFIX, Record)
+            stored = {each.settings.name: each for each in states.values() if each}
+            recovery = await context.table.read_state(_RECOVERY, _Recovery) or _Recovery()
+            if recovery.restored_ms != restored_ms or len(stored) < len(states):
+                stored = records.recover(stored, await self._list_labelled())
+                for name in sorted({*stored, *(key.removeprefix(records.PREFIX) for key in states)}):
+                    await context.table.write_state(records.PREFIX + name, stored.get(name))
+                await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
+            await self._stop(*self._tasks)
+            self._restored_ms, self._runners = restored_ms, {}
+            for record in stored.values():
+                self._start(self._make_runner(record))
+
+    async def _list_labelled(self) -> list[mds_pb2.Volume]:
+        request = mds_pb2.ListDirectoryRequest(path="/", recursive=True, limit=_VOLUMES_PER_PAGE)
+        volumes: list[mds_pb2.Volume] = []
+        while True:
+            page = await self._context.mds.namespace.ListDirectory(request)
+            volumes += [each for each in page.entries if records.VOLUME_LABEL in each.labels]
+            if not page.more:
+                return volumes
+            request.start_after = page.entries[-1].path
+
+    async def _check_space(self) -> None:
+        """Make each primary delete its points before they can block the writes of applications."""
+        runners = {
+            member.volume_id: runner
+            for runner in self._runners.values()
+            if runner.local.record.settings.role == "primary"
+            for member in runner.local.record.active.values()
+        }
+        for volume_id, disk in (await supervisor.find_short_disks(self._context, list(runners))).items():
+            runner = runners[volume_id]
+            is_late = runner.age_seconds > _LATE_INTERVALS * runner.local.record.settings.interval_seconds
+            if disk.is_volume_at_risk or disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL):
+                was_short = runner.is_short_of_space
+                runner.report_shortage(
+                    f"the primary has deleted its points to protect its applications, because chunkserver {disk.id} "
+                    f"is {disk.used:.0%} full. Free or add space there. The replication then continues with a full copy"
+                )
+                if not was_short:
+                    log.error("a replication deletes its points to free space", replication=runner.local.name)
+                    async with self._lock(runner.local.name):
+                        if self._runners.get(runner.local.name) is runner:
+                            await self._stop(runner.local.name)
+                            self._start(runner)
+
+
+def _not_found(name: str) -> NotFound:
+    return NotFound("no such replication", where=name, todo="List the replications: curve replication list")

@@ -1,0 +1,210 @@
+"""The record of a replication at one site, and how requests change it. This module performs no I/O.
+
+The record is in etcd, but not in the backups of the metadata. Each volume therefore has a copy of the essential part in
+a label, which a restore of the metadata recovers from the chunkservers. The labels are written before anything relies
+on a change. The backup store is never trusted with what a site is, or which volumes it may write to.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.client.replications import DEFAULT_INTERVAL_SECONDS, MAX_DESCRIPTION_BYTES, MAX_VOLUMES
+from curve_storage.errors import InvalidArgument
+from curve_storage.proto import mds_pb2
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone.replication.format import MAX_INTERVAL_SECONDS, MAX_KEY_LENGTH, PointId, Role
+from curve_storage.units import KiB
+
+PREFIX = "replication/"
+"""The start of the names of the records among the service's states in etcd."""
+VOLUME_LABEL = "snapshotclone.replication"
+ROLES: dict[int, Role] = {pb.ROLE_PRIMARY: "primary", pb.ROLE_STANDBY: "standby"}
+_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
+_MAX_STANDBY_BYTES = 4 * KiB
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The part of a record that its volumes carry too. `State`, `Site` and `StandbySpec` describe most fields.
+
+    Attributes:
+        version: Raised by every change.
+        turn: Raised when the role changes and when force is granted, which makes the force token invalid.
+    """
+
+    name: str
+    id: str
+    created_ms: int
+    role: Role
+    desired_role: Role
+    version: int = 0
+    term: int = 0
+    turn: int = 0
+    is_forced: bool = False
+    is_deleting: bool = False
+    preserved: PointId | None = None
+    interval_seconds: int = DEFAULT_INTERVAL_SECONDS
+    pool: str = ""
+    directory: str = ""
+    owner: str = ""
+    labels: dict[str, str] = {}
+
+    @property
+    def force_token(self) -> str:
+        return f"{self.role}-{self.id[:8]}-{self.turn}"
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A local volume of a replication.
+
+    Attributes:
+        is_listed: A request has named it since the last promotion, so it leaves when a request omits it.
+        has_left: It is no longer replicated, and is remembered until its points are deleted.
+        is_retained: It has left at a standby, and is reported until it is deleted.
+    """
+
+    uid: str
+    key: str
+    volume_id: int
+    description: str = ""
+    is_listed: bool = False
+    has_left: bool = False
+    is_retained: bool = False
+
+
+class LastPoint(msgspec.Struct, frozen=True):
+    """The newest point that has reached the standby. See `Point` in replications.proto."""
+
+    id: PointId
+    taken_ms: int
+    changed_bytes: int = 0
+    uploaded_bytes: int = 0
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """A replication at this site. `new_path` is where a standby volume is being created that is no member yet."""
+
+    settings: Settings
+    members: tuple[Member, ...] = ()
+    description: str = ""
+    last_number: int = 0
+    last_point: LastPoint | None = None
+    new_path: str = ""
+
+    @property
+    def active(self) -> dict[str, Member]:
+        """The members that have not left, by UID."""
+        return {each.uid: each for each in self.members if not each.has_left}
+
+    def with_settings(self, **changes: object) -> Record:
+        settings = replace(self.settings, **changes)
+        if settings == self.settings:
+            return self
+        return replace(self, settings=replace(settings, version=settings.version + 1))
+
+    def with_role(self, role: Role) -> Record:
+        members = tuple(replace(each, is_listed=False) for each in self.members)
+        return replace(self, members=members).with_settings(role=role, turn=self.settings.turn + 1)
+
+    def with_members(self, *members: Member) -> Record:
+        """Return the record with these members added, or in place of those with the same volumes."""
+        return replace(self, members=tuple({each.volume_id: each for each in (*self.members, *members)}.values()))
+
+
+def label_of(record: Record, member: Member) -> str:
+    """Return the value of VOLUME_LABEL for a member's volume."""
+    return msgspec.json.encode((record.settings, replace(member, description="")), order="sorted").decode()
+
+
+def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> dict[str, Record]:
+    """Return the records by name, given the labelled volumes and the `stored` records, which may be outdated."""
+    labels = defaultdict[str, list[tuple[Settings, Member]]](list)
+    for volume in volumes:
+        with suppress(msgspec.DecodeError):
+            settings, member = msgspec.json.decode(volume.labels[VOLUME_LABEL], type=tuple[Settings, Member])
+            if member.volume_id == volume.id:
+                labels[settings.name].append((settings, member))
+    records = {name: replace(each, new_path="") for name, each in stored.items() if not each.active}
+    for name, found in labels.items():
+        newest = max((settings for settings, _ in found), key=lambda each: (each.created_ms, each.version))
+        old = stored.get(name) or Record(settings=newest)
+        texts = {each.volume_id: each.description for each in old.members}
+        members = [
+            replace(each, description=texts.get(each.volume_id, "")) for other, each in found if other.id == newest.id
+        ]
+        left = tuple(each for each in old.members if each.has_left)
+        records[name] = replace(old, settings=newest, members=left, new_path="").with_members(*members)
+    return records
+
+
+def check_request(request: pb.ApplyRequest) -> None:
+    """Raise InvalidArgument if a request is malformed."""
+    keys = [each.key for each in request.volumes]
+    texts = [request.description, *(each.description for each in request.volumes)]
+    requirements = {
+        "its name must have 1 to 63 lowercase letters, digits, hyphens and dots": bool(_NAME.fullmatch(request.name)),
+        "its role must be primary or standby": request.role in (pb.ROLE_UNSPECIFIED, *ROLES),
+        f"its interval must be at most {MAX_INTERVAL_SECONDS} seconds": request.interval_seconds
+        <= MAX_INTERVAL_SECONDS,
+        "each volume must have a different key": len(set(keys)) == len(keys),
+        f"a key must have 1 to {MAX_KEY_LENGTH} printable characters": all(
+            0 < len(key) <= MAX_KEY_LENGTH and key.isprintable() for key in keys
+        ),
+        f"a description must have at most {MAX_DESCRIPTION_BYTES} bytes": all(
+            len(text.encode()) <= MAX_DESCRIPTION_BYTES for text in texts
+        ),
+        "the standby's directory must start with /": request.standby.directory[:1] in ("", "/"),
+        f"the standby's settings must fit into {_MAX_STANDBY_BYTES} bytes": request.standby.ByteSize()
+        <= _MAX_STANDBY_BYTES,
+    }
+    for requirement, is_met in requirements.items():
+        if not is_met:
+            raise InvalidArgument(
+                f"cannot configure the replication: {requirement}", where=request.name[:80], todo="Correct the request"
+            )
+    _check_count(request.name, len(keys))
+
+
+def _check_count(name: str, count: int) -> None:
+    if count > MAX_VOLUMES:
+        raise InvalidArgument(
+            f"cannot replicate {count} volumes as one group: the limit is {MAX_VOLUMES}",
+            where=name,
+            todo="Use one replication for each application",
+        )
+
+
+def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Member]) -> Record:
+    """Return a record as a request leaves it. `listed` has a new member for each of the request's volumes."""
+    settings, standby = record.settings, request.standby
+    role = ROLES.get(request.role, settings.desired_role)
+    grants_force = request.force == settings.force_token
+    record = record.with_settings(
+        desired_role=role,
+        is_forced=grants_force or (settings.is_forced and role == settings.desired_role),
+        turn=settings.turn + grants_force,
+        interval_seconds=request.interval_seconds or settings.interval_seconds,
+        pool=standby.pool or settings.pool,
+        directory=standby.directory or settings.directory,
+        owner=standby.owner or settings.owner,
+        labels=dict(standby.labels) or settings.labels,
+    )
+    if settings.role == "standby":
+        return record
+    record = replace(record, description=request.description or record.description)
+    if listed:
+        present = {(each.key, each.volume_id): each for each in record.active.values()}
+        keys = {each.key for each in listed}
+        changed = [replace(each, has_left=True) for each in present.values() if each.is_listed or each.key in keys]
+        for new in listed:
+            old = present.get((new.key, new.volume_id), new)
+            changed.append(replace(old, description=new.description or old.description, is_listed=True))
+        record = record.with_members(*changed)
+        _check_count(settings.name, len(record.active))
+    return record

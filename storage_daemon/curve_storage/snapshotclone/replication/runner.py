@@ -1,0 +1,312 @@
+"""Run one replication at this site: observe both sites, ask `decide` for an action, perform it, and repeat.
+
+Only the monotonic clock decides when something happens. Wall times are merely reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+
+from msgspec.structs import replace
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal
+from curve_storage.snapshotclone.replication import decide, format, records
+from curve_storage.snapshotclone.replication.bucket import Bucket
+from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, State
+from curve_storage.snapshotclone.replication.records import LastPoint
+from curve_storage.snapshotclone.replication.transfer import Transfer
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_use
+from curve_storage.snapshotclone.repository import UNREADABLE
+from curve_storage.snapshotclone.slots import TransferState
+from curve_storage.telemetry import logs
+
+STANDBY_POLL_SECONDS = 3.0
+"""Adds to the age of each point. S3 bills for requests, so a site polls faster only while it expects an answer."""
+_PRIMARY_POLL_SECONDS = 15.0
+_EAGER_POLL_SECONDS = 1.0
+_EAGER_SECONDS = 30.0
+_OBSERVE_SECONDS = 30.0
+_REPUBLISH_SECONDS = 90.0
+"""An unchanged state is written again, in case it was damaged or a deposed instance has replaced it."""
+_FAILING_SECONDS = 10.0
+"""Errors that end sooner, such as a snapshot that took too long, do not change the phase."""
+_FINISH_SECONDS = 10.0
+"""A forced promotion gives up the last offer after this long without progress."""
+SPACE_PAUSE_SECONDS = 600.0
+"""How long a primary takes no points after it was last short of space."""
+
+log = logs.get("snapshotclone")
+
+
+class Runner:
+    """The work of one replication. `run` may be cancelled at any moment, and then be called again.
+
+    Attributes:
+        peer: The other site's state as it was last read.
+        is_observed: Whether the volumes have been read since this instance became active.
+        is_removed: Whether the replication has been deleted completely.
+    """
+
+    def __init__(self, local: LocalVolumes, bucket: Bucket) -> None:
+        self.local = local
+        self.bucket = bucket
+        self.peer: State | None = None
+        self.transfer: Transfer | None = None
+        self.error: CurveError | None = None
+        self.is_observed = False
+        self.is_removed = False
+        self._clock = local.context.clock
+        self._transfer_state = TransferState(is_urgent=False)
+        self._offer: Offer | None = None
+        self._damage: Damage | None = None
+        self._published: State | None = None
+        self._read_error: CurveError | None = None
+        self._may_finish = True
+        self._shortage = ""
+        self._taken_at = self._observed_at = self._published_at = self._short_at = -math.inf
+        self._acted_at = self._worked_at = self._last_point_at = self._clock.monotonic()
+
+    # ---- What the site knows
+
+    def _since(self, moment: float) -> float:
+        return self._clock.monotonic() - moment
+
+    @property
+    def age_seconds(self) -> float:
+        """The age of the last point or of the replication. It keeps growing even if the wall clock is set back."""
+        record = self.local.record
+        since_ms = record.last_point.taken_ms if record.last_point else record.settings.created_ms
+        return max(self._clock.wall() - since_ms / 1000, self._since(self._last_point_at))
+
+    @property
+    def problem(self) -> str:
+        """Why this site has been unable to work for some time, or an empty string."""
+        if self.is_short_of_space:
+            return self._shortage
+        return str(self.error) if self.error and self._since(self._worked_at) >= _FAILING_SECONDS else ""
+
+    @property
+    def is_short_of_space(self) -> bool:
+        return self.local.record.settings.role == "primary" and self._since(self._short_at) < SPACE_PAUSE_SECONDS
+
+    def report_shortage(self, message: str) -> None:
+        """Make a primary delete its points, and take none for SPACE_PAUSE_SECONDS."""
+        self._shortage, self._short_at = message, self._clock.monotonic()
+
+    def describe_site(self) -> decide.Site:
+        local, record, settings = self.local, self.local.record, self.local.record.settings
+        tasks = local.context.table.tasks.values()
+        being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
+        volumes = [local.volumes[each.volume_id] for each in record.active.values() if each.volume_id in local.volumes]
+        published = self._published if self._since(self._published_at) < _REPUBLISH_SECONDS else None
+        # The text of an error may differ in each attempt, which is no reason to write the state.
+        problem = self.problem and ((published.problem if published else "") or self.problem)
+        return decide.Site(
+            state=State(
+                id=settings.id,
+                role=settings.role,
+                term=settings.term,
+                points=tuple(sorted(local.points)),
+                offer=self._offer,
+                damage=self._damage,
+                peer=self.bucket.peer,
+                interval_seconds=settings.interval_seconds,
+                problem=problem[: format.MAX_PROBLEM_LENGTH],
+            ),
+            published=published,
+            desired_role=settings.desired_role,
+            is_forced=settings.is_forced,
+            is_deleting=settings.is_deleting,
+            preserved=settings.preserved,
+            last_number=record.last_number,
+            busy_points=frozenset(
+                key
+                for key, point in local.points.items()
+                if any((each.volume_id, each.sn) in being_read for each in point.snapshots.values())
+            ),
+            is_held=any(map(local.content, record.members)),
+            is_in_use=any(map(is_in_use, volumes)),
+            has_lost_final_point=local.has_lost_final_point(),
+            is_due=bool(volumes) and self._since(self._taken_at) >= settings.interval_seconds,
+            is_short_of_space=self.is_short_of_space,
+            may_finish=self._may_finish and not self._read_error,
+        )
+
+    # ---- The loop
+
+    async def run(self) -> None:
+        """Work until the replication is removed. Errors are reported and retried without limit."""
+        backoff = Backoff(0.5, 15.0)
+        self._observed_at, self._acted_at, self._may_finish = -math.inf, self._clock.monotonic(), True
+        while not self.is_removed:
+            if self.error is None:
+                self._worked_at = self._clock.monotonic()
+            try:
+                await self._work()
+            except Exception as error:
+                if self.error is None:
+                    backoff.reset()
+                self.error = error if isinstance(error, CurveError) else Internal(repr(error), todo="Report this bug")
+                self._observed_at = -math.inf
+                log.warning(
+                    "a replication has failed; will retry",
+                    replication=self.local.name,
+                    error=str(self.error),
+                    exc_info=self.error is not error,
+                )
+                await asyncio.sleep(min(backoff.next(), 1.0 if self.local.record.settings.is_forced else math.inf))
+            else:
+                self.error = None
+                await asyncio.sleep(self._choose_pause())
+
+    async def _work(self) -> None:
+        """Read the other site's state, and act until there is nothing to do."""
+        await self._observe()
+        try:
+            self.peer, self._read_error = await self.bucket.read_peer(), None
+        except CurveError as error:
+            self._read_error = error
+        while not self.is_removed:
+            await self._observe()
+            if (action := decide.decide(self.describe_site(), self.peer)) is None:
+                break
+            try:
+                await self._perform(action)
+            finally:
+                self.transfer = None
+            if not isinstance(action, decide.Publish):
+                self._acted_at = self._clock.monotonic()
+            if not isinstance(action, decide.Publish | decide.Send):
+                self._observed_at = -math.inf
+        self._check_store()
+
+    def _check_store(self) -> None:
+        if self._read_error and not self.is_removed:
+            raise self._read_error
+
+    def _choose_pause(self) -> float:
+        site = self.describe_site()
+        own, is_changing = site.state, site.state.role != site.desired_role
+        expects_answer = is_changing or not self.peer or decide.find_outgoing(own, self.peer)
+        if expects_answer and self._since(self._acted_at) < _EAGER_SECONDS:
+            return _EAGER_POLL_SECONDS
+        if own.role == "standby" or is_changing:
+            return min(STANDBY_POLL_SECONDS, (self.peer or own).interval_seconds / 2)
+        until_due = own.interval_seconds - self._since(self._taken_at)
+        return min(_PRIMARY_POLL_SECONDS, until_due if until_due > 0 else own.interval_seconds)
+
+    async def _observe(self) -> None:
+        local, settings = self.local, self.local.record.settings
+        if self._since(self._observed_at) >= (_OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5):
+            await local.observe()
+            await local.synchronize()
+            self._observed_at = self._clock.monotonic()
+        received = [each for each in local.points if each.author != settings.id]
+        acknowledged = [each for each in local.points if self.peer and each in self.peer.points]
+        newest, last = max([*received, *acknowledged], default=None), local.record.last_point
+        if newest and (last is None or newest > last.id):
+            last = LastPoint(newest, local.points[newest].label.taken_ms)
+            for offer in (self._offer, self.peer.offer if self.peer else None):
+                if offer and offer.point == newest:
+                    last = replace(last, changed_bytes=offer.changed_bytes, uploaded_bytes=offer.uploaded_bytes)
+            await local.save(replace(local.record, last_point=last))
+            self._last_point_at = self._clock.monotonic()
+            self._note_progress()
+        self.is_observed = True
+
+    def _note_progress(self) -> None:
+        self.error, self._worked_at = None, self._clock.monotonic()
+
+    # ---- Actions
+
+    async def _perform(self, action: decide.Action) -> None:
+        local = self.local
+        match action:
+            case decide.TakePoint(number):
+                self._check_store()
+                began = self._clock.monotonic()
+                point = await self._reserve(number)
+                await local.take_point(point, self._now_ms(), local.record.active.values(), is_held=False)
+                self._taken_at = began
+            case decide.Send():
+                self._check_store()
+                self.transfer = Transfer(local, self.bucket, self._transfer_state, self._note_progress)
+                self._offer = await self.transfer.send(action)
+            case decide.Publish(state):
+                await self._publish(state)
+            case decide.Receive(offer):
+                self._check_store()
+                await self._receive(offer)
+            case decide.DeletePoints(points):
+                await local.delete_points(points)
+            case decide.Demote(number):
+                await self._demote(number)
+            case decide.EndForce(preserve):
+                if preserve:
+                    await local.preserve(local.points[preserve])
+                preserved = preserve or local.record.settings.preserved
+                await local.save(local.record.with_settings(is_forced=False, preserved=preserved))
+            case decide.Promote(point, term):
+                await local.return_to(local.points[point])
+                await local.retire_others(local.points[point].snapshots)
+                await local.save(local.record.with_role("primary").with_settings(term=term, is_forced=False))
+                self._taken_at, self._damage = -math.inf, None
+                log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
+            case decide.Release():
+                await local.release(local.record.members)
+            case decide.Remove():
+                await local.remove()
+                await self.bucket.clear()
+                await local.context.table.write_state(records.PREFIX + local.name, None)
+                self.is_removed = True
+
+    def _now_ms(self) -> int:
+        return int(self._clock.wall() * 1000)
+
+    async def _reserve(self, number: int) -> PointId:
+        """Return a new ID. Its number is stored first, so that a delayed snapshot never outranks a later one."""
+        await self.local.save(replace(self.local.record, last_number=number))
+        return PointId(number, self.local.record.settings.id, secrets.token_hex(4))
+
+    async def _demote(self, number: int) -> None:
+        local = self.local
+        if members := local.record.active.values():
+            point = await self._reserve(number)
+            await local.take_from_nodes(point)
+            await local.take_point(point, self._now_ms(), members, is_held=True)
+        await local.save(local.record.with_role("standby"))
+        log.info("demoted a replication", replication=local.name)
+
+    async def _publish(self, state: State) -> None:
+        # If both states are damaged, neither site may wait for the other.
+        if not isinstance(self._read_error, UNREADABLE):
+            self._check_store()
+            # This comes first, because it makes room in a full store.
+            send = decide.find_outgoing(replace(state, offer=self._offer), self.peer)
+            if send is None or (self._offer and (send.point, send.base) != (self._offer.point, self._offer.base)):
+                self._offer = None
+            if self._offer is None:
+                await self.bucket.keep_only(format.derive_id(send.point, send.base) if send else None)
+        await self.local.context.table.confirm_leadership()
+        self._published = None
+        await self.bucket.publish(state)
+        self._published, self._published_at = state, self._clock.monotonic()
+
+    async def _receive(self, offer: Offer) -> None:
+        def note_progress() -> None:
+            self._note_progress()
+            if is_forced and not limit.expired():
+                limit.reschedule(asyncio.get_running_loop().time() + _FINISH_SECONDS)
+
+        is_forced, self._may_finish = self.local.record.settings.is_forced, False
+        self.transfer = transfer = Transfer(self.local, self.bucket, self._transfer_state, note_progress)
+        try:
+            async with asyncio.timeout(_FINISH_SECONDS if is_forced else None) as limit:
+                await transfer.receive(offer)
+        except TimeoutError:
+            raise DeadlineExceeded("cannot receive the newest point in time; using the one before") from None
+        finally:
+            self._damage = transfer.damage

@@ -1,0 +1,148 @@
+"""Describe a replication to clients. This module performs no I/O."""
+
+from __future__ import annotations
+
+from curve_storage import sector_size
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone.format import printable
+from curve_storage.snapshotclone.replication import decide
+from curve_storage.snapshotclone.replication.runner import Runner
+from curve_storage.snapshotclone.replication.volumes import is_in_use
+from curve_storage.units import format_size
+
+_ROLES = {"primary": pb.ROLE_PRIMARY, "standby": pb.ROLE_STANDBY}
+_Phase = tuple[pb.Phase.ValueType, str]
+
+
+def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replication:
+    """Return the status of a replication, from what its runner has last observed."""
+    local, record, peer, site = runner.local, runner.local.record, runner.peer, runner.describe_site()
+    own, last = site.state, record.last_point
+    phase, message = _find_phase(runner, site)
+    is_releasing = site.is_held and site.desired_role == "primary"
+    status = pb.Replication(
+        name=local.name,
+        role=pb.ROLE_STANDBY if is_releasing else _ROLES[own.role],
+        desired_role=_ROLES[site.desired_role],
+        phase=phase,
+        message=printable(message or str(runner.error or "")),
+        force_token=record.settings.force_token,
+        interval_seconds=(peer if peer and (own.role, peer.role) == ("standby", "primary") else own).interval_seconds,
+        age_seconds=runner.age_seconds,
+        description=record.description if with_descriptions else "",
+        peer_cluster_id=runner.bucket.peer,
+        peer_role=_ROLES[peer.role] if peer else pb.ROLE_UNSPECIFIED,
+    )
+    if last:
+        point = status.last_point
+        point.snapshot, point.taken_ms = local.snapshot_name(last.id), last.taken_ms
+        point.changed_bytes, point.uploaded_bytes = last.changed_bytes, last.uploaded_bytes
+    snapshots = local.points[last.id].snapshots if last and last.id in local.points else {}
+    numbers = {each.volume_id: each.sn for each in snapshots.values()}
+    complete = local.points[own.head].snapshots if own.head else {}
+    for member in sorted(record.members, key=lambda each: each.key):
+        is_listed = not member.has_left and (own.role == "primary" or member.uid in complete)
+        if (volume := local.volumes.get(member.volume_id)) is not None and (is_listed or member.is_retained):
+            (status.volumes if is_listed else status.retained).add(
+                key=member.key,
+                description=member.description if with_descriptions else "",
+                volume_id=volume.id,
+                path=volume.path,
+                size=volume.size,
+                pool=volume.pool,
+                encrypted=volume.encrypted,
+                sector_size=sector_size.parse(volume.labels),
+                sn=numbers.get(volume.id, 0),
+            )
+        for each in local.diverged:
+            if each.volume_id == member.volume_id:
+                status.diverged.add(
+                    key=member.key,
+                    volume_id=each.volume_id,
+                    path=each.volume_path,
+                    sn=each.sn,
+                    name=each.name,
+                    created_ms=each.created_ms,
+                )
+    return status
+
+
+def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
+    own, peer = site.state, runner.peer
+    if site.is_deleting:
+        return pb.PHASE_DELETING, ""
+    if runner.problem:
+        return pb.PHASE_FAILING, runner.problem
+    if conflict := _find_conflict(runner, site):
+        return conflict
+    if change := _find_role_change(runner, site):
+        return change
+    if own.damage:
+        return (
+            pb.PHASE_FAILING,
+            "an object in the backup store is missing or damaged; the other site must upload it again",
+        )
+    if peer and peer.problem and peer.role != own.role:
+        return pb.PHASE_FAILING, f"the other site reports: {peer.problem}"
+    if (transfer := runner.transfer) and transfer.full_keys:
+        keys, done = ", ".join(sorted(transfer.full_keys)), format_size(transfer.done_bytes)
+        return (
+            pb.PHASE_SEEDING,
+            f"the next point of all volumes waits for a full copy of {keys}; {done} are transferred",
+        )
+    if own.offer and any(each.is_full for each in own.offer.volumes):
+        return pb.PHASE_SEEDING, "waiting for the standby to receive a full copy"
+    phase = pb.PHASE_REPLICATING if runner.local.record.last_point else pb.PHASE_SEEDING
+    if peer is None:
+        return phase, "waiting for another cluster with the same backup store to create a replication of this name"
+    if peer.role == own.role == "primary":
+        return phase, "nothing is sent until the former primary is demoted with --force"
+    if peer.role == own.role:
+        return phase, "neither site is primary; promote one of them"
+    return (
+        phase,
+        "there are no volumes to replicate" if own.role == "primary" and not runner.local.record.active else "",
+    )
+
+
+def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
+    own, peer = site.state, runner.peer
+    if peer is None or site.is_forced:
+        return None
+    has_lost = peer.role == "primary" and peer.term >= own.term
+    if has_lost and own.role == site.desired_role == "primary":
+        return pb.PHASE_SUPERSEDED, (
+            "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
+            "you give up, and demote it with --force"
+        )
+    if own.role == "standby" and (has_lost or decide.find_incoming(own, peer)) and decide.has_unique_data(site, peer):
+        return pb.PHASE_FAILING, (
+            "the volumes may have writes that the other site lacks. To keep those in snapshots and follow the other "
+            "site, demote this one with --force"
+        )
+    return None
+
+
+def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
+    own, local = site.state, runner.local
+    if site.desired_role == "primary":
+        if own.role == "primary":
+            return (pb.PHASE_PROMOTING, "") if site.is_held else None
+        if site.is_forced:
+            return pb.PHASE_PROMOTING, ""
+        if own.head is None:
+            return pb.PHASE_PROMOTING, "there is no complete point to continue from yet"
+        return (
+            pb.PHASE_PROMOTING,
+            "waiting for the final point of the other site. Demote it or, if it is lost, promote with --force",
+        )
+    if site.is_forced:
+        return pb.PHASE_DEMOTING, ""
+    if own.role == "primary":
+        active = {each.volume_id for each in local.record.active.values()}
+        used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
+        return pb.PHASE_DEMOTING, used and f"waiting until no node uses {used}. Stop the applications"
+    last = local.record.last_point
+    if own.head and own.head.author == own.id and own.head not in (site.preserved, last.id if last else None):
+        return pb.PHASE_DEMOTING, "waiting for the other site to receive the final point"
+    return None

@@ -1,0 +1,192 @@
+"""Send a point to the backup store, and receive one from it. Both continue where an earlier attempt has stopped."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NotFound
+from curve_storage.proto.snapshots_pb2 import Snapshot
+from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.replication import blocks, format
+from curve_storage.snapshotclone.replication.bucket import Bucket
+from curve_storage.snapshotclone.replication.decide import Send
+from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
+from curve_storage.snapshotclone.replication.records import Member
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point, make_partial
+from curve_storage.snapshotclone.repository import UNREADABLE
+from curve_storage.snapshotclone.slots import TransferState
+
+OBJECTS_PER_MARK = 64
+"""A standby records its progress after this many objects, so a crash repeats no more than these."""
+
+
+def check_keyring(context: TermContext, path: str) -> None:
+    """Raise FailedPrecondition if the encrypted volume at `path` would reach the store as plaintext."""
+    if not context.repository.sealer.active_key:
+        raise FailedPrecondition(
+            "cannot replicate an encrypted volume: the snapshotclone service has no keyring to encrypt its changes",
+            where=path,
+            todo="Set `encryption_keys` in the service's configuration at both sites, and restart it",
+        )
+
+
+class Transfer:
+    """One attempt to send or to receive a point. It calls `on_progress` after each object.
+
+    Attributes:
+        done_bytes: The changed data that it has handled, before compression.
+        full_keys: The keys of the volumes that it copies in full.
+        damage: The object because of which `receive` has failed, if any.
+    """
+
+    def __init__(
+        self, local: LocalVolumes, bucket: Bucket, state: TransferState, on_progress: Callable[[], None]
+    ) -> None:
+        self._local = local
+        self._bucket = bucket
+        self._state = state
+        self._on_progress = on_progress
+        self._uploaded_bytes = 0
+        self.done_bytes = 0
+        self.full_keys: list[str] = []
+        self.damage: Damage | None = None
+
+    # ---- Sending
+
+    async def send(self, order: Send) -> Offer:
+        """Upload the objects that the store lacks or that are damaged, and return their offer."""
+        local, damage, offer_id = self._local, order.damage, format.derive_id(order.point, order.base)
+        point, bases = local.points[order.point], local.points[order.base].snapshots if order.base else {}
+        if damage:
+            self._bucket.forget_listing()
+        stored = dict(await self._bucket.keep_only(offer_id))
+
+        async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
+            if snapshot.encrypted:
+                check_keyring(local.context, snapshot.volume_path)
+            key, member = point.label.volumes[snapshot.volume_id][1], local.record.active.get(uid)
+            base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
+            if not base_sn:
+                self.full_keys.append(key)
+            start = damage.offset if damage and damage.uid == uid and damage.offset < snapshot.size else None
+            if start is not None:
+                stored.pop(format.changes_name(offer_id, uid, start), None)
+            return OfferedVolume(
+                uid=uid,
+                key=key,
+                description=member.description if member else "",
+                size=snapshot.size,
+                pool=snapshot.pool,
+                encrypted=snapshot.encrypted,
+                sector_size=512 if snapshot.sector_size == 512 else 4096,
+                is_full=not base_sn,
+                has_changes=await self._upload(offer_id, uid, snapshot, base_sn, start or 0, stored),
+            )
+
+        volumes = await gather_or_cancel(send_volume(*each) for each in point.snapshots.items())
+        return Offer(
+            point=order.point,
+            base=order.base,
+            taken_ms=point.label.taken_ms,
+            changed_bytes=self.done_bytes,
+            uploaded_bytes=self._uploaded_bytes,
+            description=local.record.description,
+            volumes=tuple(volumes),
+            repaired=damage.id if damage else None,
+        )
+
+    async def _upload(
+        self, offer_id: str, uid: str, snapshot: Snapshot, base_sn: int, start: int, stored: Mapping[str, int]
+    ) -> bool:
+        """Upload a volume's changes from offset `start` on, and return whether it has any."""
+
+        async def upload(batch: blocks.Batch) -> None:
+            name = format.changes_name(offer_id, uid, batch.start)
+            if not (size := stored.get(name)):
+                async with self._bucket.store.hold_slot(self._state):
+                    self._bucket.store.charge(batch.size)
+                    size = await self._bucket.write_changes(name, Changes(batch.end, await blocks.read(reader, batch)))
+                self._on_progress()
+            self._uploaded_bytes += size
+            self.done_bytes += batch.size
+
+        window: list[blocks.Batch] = []
+        async with (
+            await self._local.open_snapshot(snapshot) as reader,
+            aclosing(reader.chunks(base_sn, start)) as changes,
+        ):
+            async for batch in blocks.divide(reader, changes, start):
+                if not (batch.start or batch.written or batch.discarded):
+                    return False
+                window.append(batch)
+                if len(window) == self._local.context.config.parallel_chunks or batch.end == snapshot.size:
+                    await gather_or_cancel(map(upload, window))
+                    window.clear()
+        return True
+
+    # ---- Receiving
+
+    async def receive(self, offer: Offer) -> None:
+        """Make the standby volumes equal to an offer's point, and take its snapshots."""
+        local, uids = self._local, [each.uid for each in offer.volumes]
+        base = local.points[offer.base] if offer.base else None
+        if not uids or not all(each.is_full or (base and each.uid in base.snapshots) for each in offer.volumes):
+            raise Corruption(
+                "the other site's offer does not match the volumes of its base", todo="Check who can write to the store"
+            )
+        self.full_keys = [each.key for each in offer.volumes if each.is_full]
+        await local.retire_others([*uids, *(local.points[max(local.points)].snapshots if local.points else ())])
+        members = [await local.provide(each) for each in offer.volumes]
+        await gather_or_cancel(
+            self._receive_volume(offer, offered, member, None if offered.is_full else base)
+            for offered, member in zip(offer.volumes, members, strict=True)
+        )
+        description = offer.description or local.record.description
+        await local.save(replace(local.record, description=description).with_members(*members))
+        taken_ms = min(offer.taken_ms, int(local.context.clock.wall() * 1000))
+        await local.take_point(offer.point, taken_ms, members, is_held=True)
+        await local.retire_others(uids)
+
+    async def _receive_volume(self, offer: Offer, offered: OfferedVolume, member: Member, base: Point | None) -> None:
+        local = self._local
+        if local.content(member) == str(offer.point):
+            return
+        if (offset := local.find_progress(member, offer.id)) is None:
+            async with self._bucket.store.hold_slot(self._state):
+                await local.revert(member, base)
+            offset = 0
+        while offered.has_changes and offset < offered.size:
+            async with local.open_for_writing(member, make_partial(offer.id, offset)) as volume:
+                for count in range(OBJECTS_PER_MARK):
+                    async with self._bucket.store.hold_slot(self._state):
+                        try:
+                            changes = await self._download(offer, offered, offset)
+                        except CurveError:
+                            # Otherwise a store that fails often enough would prevent all progress.
+                            if count:
+                                await local.mark(member, make_partial(offer.id, offset))
+                            raise
+                        self._bucket.store.charge(size := sum(len(each.data) for each in changes.extents))
+                        await blocks.write(volume, changes.extents)
+                        offset = changes.end
+                        # The data must not outlast the slot, which is what limits the memory.
+                        del changes
+                    self.done_bytes += size
+                    self._on_progress()
+                    if offset == offered.size:
+                        break
+        await local.mark(member, str(offer.point))
+
+    async def _download(self, offer: Offer, offered: OfferedVolume, offset: int) -> Changes:
+        try:
+            changes = await self._bucket.read_changes(format.changes_name(offer.id, offered.uid, offset))
+            changes.check(offset, offered.size)
+        except (NotFound, *UNREADABLE):
+            self.damage = Damage(id=secrets.token_hex(8), offer=offer.id, uid=offered.uid, offset=offset)
+            raise
+        return changes

@@ -1,0 +1,411 @@
+"""The volumes and points of a replication at this site. Every operation can be repeated after an interruption.
+
+A point is a group of snapshots with a label. What a standby volume contains is recorded in the name of its holder (see
+`curve_storage.standby`), as one of:
+
+- a point, or `empty`: exactly that.
+- `OFFER+OFFSET+NONCE`: the offer's base, with all of its changes before the offset and possibly some later ones.
+- `reverting+0+NONCE`: anything.
+
+The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The name
+therefore stays true whatever a deposed instance does, and it survives a loss of etcd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import defaultdict
+from collections.abc import AsyncIterable, AsyncIterator, Collection, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage import sector_size, standby
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.proto.mds_pb2 import Volume, VolumeRef
+from curve_storage.proto.snapshots_pb2 import Snapshot
+from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TermContext
+from curve_storage.snapshotclone.replication import blocks, records
+from curve_storage.snapshotclone.replication.format import OfferedVolume, PointId
+from curve_storage.snapshotclone.replication.records import VOLUME_LABEL, Member, Record
+from curve_storage.snapshotclone.volume_steps import get_restore_time
+from curve_storage.units import CHUNK_SIZE
+
+EMPTY = "empty"
+SITE_LABEL = "snapshotclone.replication-site"
+"""The label of the snapshots that a replication deletes itself. Its value is the ID of the site."""
+POINT_LABEL = "snapshotclone.point"
+DIVERGED_LABEL = "snapshotclone.diverged"
+_REVERTED_CHUNKS = 16384
+"""The number of chunks whose bitmaps are in memory while a volume is reverted."""
+
+
+class PointLabel(msgspec.Struct, frozen=True):
+    """The value of POINT_LABEL. `volumes` has the UID and the key of each local volume ID."""
+
+    id: PointId
+    taken_ms: int
+    volumes: dict[int, tuple[str, str]]
+
+
+@dataclass(frozen=True)
+class Point:
+    """A complete point at this site, with its snapshots by UID."""
+
+    label: PointLabel
+    snapshots: dict[str, Snapshot]
+
+
+def make_partial(offer: str, offset: int) -> str:
+    """Return a new description of the content of a volume that is being written."""
+    return f"{offer}+{offset}+{secrets.token_hex(4)}"
+
+
+def is_in_use(volume: Volume) -> bool:
+    """Return whether a node or a client other than the replication has the volume."""
+    is_taken = volume.attached_node or volume.shared or volume.open_sessions
+    return bool(is_taken) and not standby.is_holder(volume.attached_node)
+
+
+class LocalVolumes:
+    """The record, the volumes and the snapshots of one replication, as `observe` has last found them.
+
+    Attributes:
+        volumes: The members' volumes that are not deleted, by ID.
+    """
+
+    def __init__(self, context: TermContext, record: Record, restored_ms: int) -> None:
+        self.context = context
+        self.record = record
+        self.name = record.settings.name
+        self.volumes: dict[int, Volume] = {}
+        self.points: dict[PointId, Point] = {}
+        self.diverged: list[Snapshot] = []
+        self._snapshots: list[Snapshot] = []
+        self._mds = context.mds
+        self._restored_ms = restored_ms
+
+    # ---- The record
+
+    async def save(self, record: Record) -> None:
+        """Store the record. A cancellation waits for the outcome, so that `record` never differs from etcd."""
+
+        async def commit() -> None:
+            await self.context.table.write_state(records.PREFIX + self.name, record)
+            self.record = record
+
+        if record != self.record:
+            saving = asyncio.create_task(commit())
+            try:
+                await asyncio.shield(saving)
+            except asyncio.CancelledError:
+                await asyncio.gather(saving, return_exceptions=True)
+                raise
+
+    async def observe(self) -> None:
+        """Read the volumes and their snapshots from the MDS."""
+        volumes, groups = dict[int, Volume](), defaultdict[str, list[Snapshot]](list)
+        diverged: list[Snapshot] = []
+        for member in self.record.members:
+            reference = VolumeRef(id=member.volume_id)
+            with suppress(NotFound):
+                if not (volume := await self.context.get_volume(reference)).deleted_ms:
+                    volumes[volume.id] = volume
+                for each in (await self._mds.snapshots.List(snapshots_pb2.ListRequest(volume=reference))).snapshots:
+                    if each.labels.get(SITE_LABEL) == self.record.settings.id:
+                        groups[each.group].append(each)
+                    elif DIVERGED_LABEL in each.labels:
+                        diverged.append(each)
+        points = [point for group in groups.values() if (point := await self._find_point(group))]
+        if await get_restore_time(self.context) != self._restored_ms:
+            raise Unavailable("the cluster's metadata was restored, and the replication is being loaded again")
+        self.volumes, self.diverged, self.points = volumes, diverged, {each.label.id: each for each in points}
+        self._snapshots = [each for group in groups.values() for each in group]
+
+    async def _find_point(self, group: Sequence[Snapshot]) -> Point | None:
+        if POINT_LABEL not in group[0].labels:
+            return None
+        label = msgspec.json.decode(group[0].labels[POINT_LABEL], type=PointLabel)
+        if len(group) < len(label.volumes):
+            # A record that was recovered from labels lacks the volumes that have left.
+            group = (await self._mds.snapshots.List(snapshots_pb2.ListRequest(group=group[0].group))).snapshots
+        if {each.volume_id for each in group} != set(label.volumes):
+            return None
+        return Point(label, {label.volumes[each.volume_id][0]: each for each in group})
+
+    async def synchronize(self) -> None:
+        """Copy the record to the volumes' labels, and forget the members of which nothing is left to track."""
+        members, with_snapshots = [], {each.volume_id for each in (*self._snapshots, *self.diverged)}
+        for member in self.record.members:
+            if (volume := self.volumes.get(member.volume_id)) is None:
+                member = replace(member, has_left=True, is_retained=False)
+            elif not member.has_left or self.content(member):
+                await self._set_label(volume, records.label_of(self.record, member))
+            elif self.record.settings.id in volume.labels.get(VOLUME_LABEL, ""):
+                await self._set_label(volume, "")
+            if not member.has_left:
+                members.append(member)
+            elif member.is_retained or self.content(member) or member.volume_id in with_snapshots:
+                members.append(replace(member, description=""))
+        await self.save(replace(self.record, members=tuple(members)))
+
+    async def _set_label(self, volume: Volume, value: str) -> None:
+        if volume.labels.get(VOLUME_LABEL, "") != value:
+            await self.context.table.confirm_leadership()
+            request = mds_pb2.UpdateVolumeRequest(volume=VolumeRef(id=volume.id), labels={VOLUME_LABEL: value})
+            await self._mds.namespace.UpdateVolume(request)
+            volume.labels[VOLUME_LABEL] = value
+
+    # ---- Holding and writing
+
+    def content(self, member: Member) -> str:
+        """Return what a volume contains, or an empty string if this replication does not hold it."""
+        node = self.volumes.get(member.volume_id, Volume()).attached_node
+        content = standby.content_of(node)
+        return content if node == standby.make_holder(self.name, content) else ""
+
+    def find_progress(self, member: Member, offer: str) -> int | None:
+        """Return the offset up to which a volume has the changes of an offer, or None if it is not receiving that."""
+        name, *rest = self.content(member).split("+")
+        return int(rest[0]) if name == offer else None
+
+    async def mark(self, member: Member, content: str) -> int:
+        """Record what a standby volume contains, fence its earlier writers, and return the new epoch."""
+        if not self.content(member):
+            raise FailedPrecondition(
+                "cannot write to the standby volume: somebody has released it, so it may have data of its own",
+                where=self.volumes[member.volume_id].path,
+                todo=f"Delete replication {self.name} at this site, which keeps the volumes, and create it again",
+            )
+        return await self._take_over(self.volumes[member.volume_id], content)
+
+    async def _take_over(self, volume: Volume, content: str) -> int:
+        request = mds_pb2.AttachVolumeRequest(
+            volume=VolumeRef(id=volume.id), node=standby.make_holder(self.name, content), from_node=volume.attached_node
+        )
+        await self.context.table.confirm_leadership()
+        reply = await self._mds.namespace.AttachVolume(request)
+        self.volumes[volume.id] = reply.volume
+        return int(reply.epoch)
+
+    @asynccontextmanager
+    async def open_for_writing(self, member: Member, content: str) -> AsyncIterator[BlockVolume]:
+        """Open a standby volume, which contains `content` from now on."""
+        epoch = await self.mark(member, content)
+        # A successor that begins after this moment sees the new holder, and so knows of the writes.
+        await self.context.table.confirm_leadership()
+        volume = await BlockVolume.open(
+            self.context.cluster, volume_id=member.volume_id, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
+        )
+        try:
+            yield volume
+        finally:
+            await volume.close(grace=0)
+
+    async def release(self, members: Iterable[Member]) -> None:
+        for member in members:
+            if self.content(member):
+                await self._release(self.volumes[member.volume_id])
+
+    async def _release(self, volume: Volume) -> None:
+        await self.context.table.confirm_leadership()
+        for node in [each.node for each in volume.shared] or [volume.attached_node]:
+            request = mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(id=volume.id), node=node)
+            self.volumes[volume.id] = (await self._mds.namespace.ReleaseVolume(request)).volume
+
+    async def take_from_nodes(self, point: PointId) -> None:
+        """Fence the nodes that `observe` has found, and declare the volumes' contents to be `point`."""
+        for member in self.record.active.values():
+            if self.volumes[member.volume_id].shared:
+                await self._release(self.volumes[member.volume_id])
+            await self._take_over(self.volumes[member.volume_id], str(point))
+
+    # ---- Snapshots
+
+    def snapshot_name(self, point: PointId) -> str:
+        return f"replication-{self.name}-{point.number}-{point.nonce}"
+
+    async def open_snapshot(self, snapshot: Snapshot) -> aclosing[SnapshotReader]:
+        reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=snapshot.volume_id), sn=snapshot.sn)
+        return aclosing(await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS))
+
+    async def take_point(self, point: PointId, taken_ms: int, members: Collection[Member], *, is_held: bool) -> None:
+        """Take the snapshots of a point. With `is_held`, the MDS checks that the volumes are marked as that point."""
+        await self.delete_points(())
+        label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
+        labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
+        await self._take(self.snapshot_name(point), members, labels, str(point) if is_held else "")
+
+    async def preserve(self, point: Point) -> None:
+        """Keep the content of a point in snapshots that only a person deletes."""
+        if members := await self.return_to(point):
+            name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
+            await self._take(
+                f"{name}-{point.label.id.nonce}", members, {DIVERGED_LABEL: self.name}, str(point.label.id)
+            )
+
+    async def _take(self, name: str, members: Iterable[Member], labels: dict[str, str], content: str) -> Snapshot:
+        request = snapshots_pb2.CreateRequest(
+            volumes=[VolumeRef(id=each.volume_id) for each in members],
+            name=name,
+            group=True,
+            skip_flush=True,
+            for_backup=True,
+            labels=labels,
+            holder=content and standby.make_holder(self.name, content),
+        )
+        first: Snapshot = (await self._mds.snapshots.Create(request)).snapshots[0]
+        return first
+
+    async def delete_points(self, points: Collection[PointId]) -> None:
+        """Delete these points, and what is left of incomplete points and of interrupted reverts."""
+        kept = {self.snapshot_name(each) for each in self.points if each not in points}
+        for group in sorted({each.group for each in self._snapshots} - kept):
+            await self._delete_group(group)
+        self._snapshots = [each for each in self._snapshots if each.group in kept]
+
+    async def _delete_group(self, group: str) -> None:
+        await self.context.table.confirm_leadership()
+        with suppress(NotFound):
+            await self._mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=group))
+
+    # ---- Reverting
+
+    async def return_to(self, point: Point) -> list[Member]:
+        """Revert the standby volumes of a point to it, and return their members."""
+        members = [each for each in self.record.active.values() if each.uid in point.snapshots and self.content(each)]
+        for first in range(0, len(members), width := self.context.config.parallel_chunks):
+            await gather_or_cancel(self.revert(each, point) for each in members[first : first + width])
+        return members
+
+    async def revert(self, member: Member, point: Point | None) -> None:
+        """Give a standby volume the content that it has in a point, or make it empty.
+
+        A rollback would give it new chunks, after which every block would count as changed.
+        """
+        content = str(point.label.id) if point else EMPTY
+        if self.content(member) == content:
+            return
+        await self.delete_points(())
+        async with self.open_for_writing(member, make_partial("reverting", 0)) as volume:
+            snapshot = point.snapshots[member.uid] if point else None
+            if snapshot is None or snapshot.volume_id != member.volume_id:
+                await volume.discard(0, volume.size)
+            if snapshot is not None:
+                async with await self.open_snapshot(snapshot) as reader:
+                    # The snapshot belongs to another volume if the member has left since, and has been created again.
+                    is_own = snapshot.volume_id == member.volume_id
+                    changes = self._list_changes(member, snapshot.sn) if is_own else reader.chunks()
+                    async for batch in blocks.divide(reader, changes):
+                        await blocks.write(volume, await blocks.read(reader, batch))
+        await self.mark(member, content)
+
+    async def _list_changes(self, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:
+        """Yield a volume's changes since a snapshot. The temporary snapshot is deleted first, so it takes no space."""
+        offset, labels = 0, {SITE_LABEL: self.record.settings.id}
+        while True:
+            name, found = f"replication-{self.name}-revert-{secrets.token_hex(4)}", list[ChunkChange]()
+            present = await self._take(name, [member], labels, self.content(member))
+            async with await self.open_snapshot(present) as reader, aclosing(reader.chunks(base_sn, offset)) as changes:
+                while len(found) < _REVERTED_CHUNKS and (change := await anext(changes, None)):
+                    found.append(change)
+            await self._delete_group(name)
+            async for each in cooperatively(found):
+                yield each
+            if len(found) < _REVERTED_CHUNKS:
+                return
+            offset = (found[-1].index + 1) * CHUNK_SIZE
+
+    # ---- Joining and leaving at a standby
+
+    async def provide(self, offered: OfferedVolume) -> Member:
+        """Return the member for a volume of an offer, after creating or extending its volume if necessary."""
+        member = self.record.active.get(offered.uid) or await self._create(offered)
+        volume = self.volumes[member.volume_id]
+        if offered.encrypted and not volume.encrypted:
+            raise FailedPrecondition(
+                "cannot write the data of an encrypted volume to a plain one",
+                where=volume.path,
+                todo=f"Delete replication {self.name} at this site, and create it again",
+            )
+        if volume.size < offered.size:
+            request = mds_pb2.ExtendVolumeRequest(volume=VolumeRef(id=volume.id), size=offered.size)
+            await self._mds.namespace.ExtendVolume(request)
+        return replace(member, description=offered.description or member.description)
+
+    async def _create(self, offered: OfferedVolume) -> Member:
+        await self._delete_unfinished()
+        settings = self.record.settings
+        pools = (await self._mds.topology.ListPools(mds_pb2.Empty())).pools
+        has_pool = any(each.name == offered.pool and each.kind == mds_pb2.POOL_KIND_BLOCK for each in pools)
+        # No part of the path comes from the store, so the store cannot name an existing volume.
+        path = f"{(settings.directory or '/replication/' + self.name).rstrip('/')}/{self.name}-{secrets.token_hex(8)}"
+        await self.save(replace(self.record, new_path=path))
+        request = mds_pb2.CreateVolumeRequest(
+            path=path,
+            size=offered.size,
+            owner=settings.owner,
+            pool=settings.pool or (offered.pool if has_pool else ""),
+            labels=sector_size.with_label(settings.labels, offered.sector_size),
+            encrypted=offered.encrypted,
+            create_parents=True,
+        )
+        volume = (await self._mds.namespace.CreateVolume(request)).volume
+        await self._take_over(volume, EMPTY)
+        member = Member(uid=offered.uid, key=offered.key, volume_id=volume.id)
+        await self.save(replace(self.record, new_path="").with_members(member))
+        await self.synchronize()
+        return member
+
+    async def _delete_unfinished(self) -> None:
+        if self.record.new_path:
+            with suppress(NotFound):
+                await self._delete_empty(await self.context.get_volume(VolumeRef(path=self.record.new_path)))
+            await self.save(replace(self.record, new_path=""))
+
+    async def _delete_empty(self, volume: Volume) -> None:
+        await self._release(volume)
+        request = mds_pb2.DeleteVolumeRequest(volume=VolumeRef(id=volume.id), force=True, keep_snapshots=True)
+        await self._mds.namespace.DeleteVolume(request)
+        del self.volumes[volume.id]
+
+    async def retire_others(self, kept: Collection[str]) -> None:
+        """Turn the standby volumes whose UIDs are not `kept` into ordinary ones, and delete those without content."""
+        await self._delete_unfinished()
+        for member in self.record.members:
+            if not member.has_left and member.uid not in kept:
+                if "+" in self.content(member):
+                    points = [key for key, point in self.points.items() if member.uid in point.snapshots]
+                    await self.revert(member, self.points[max(points)] if points else None)
+                member = replace(member, has_left=True, is_retained=True)
+                await self.save(self.record.with_members(member))
+                await self.synchronize()
+            if member.has_left and self.content(member) == EMPTY:
+                await self._delete_empty(self.volumes[member.volume_id])
+            elif member.has_left:
+                await self.release([member])
+
+    async def remove(self) -> None:
+        """Leave the volumes usable and consistent, without points and without labels."""
+        if self.record.settings.role == "standby":
+            if self.points and not self.has_lost_final_point():
+                await self.return_to(self.points[max(self.points)])
+            await self.retire_others(())
+        await self.release(self.record.members)
+        await self.delete_points(self.points)
+        await self.save(self.record.with_members(*(replace(each, has_left=True) for each in self.record.members)))
+        await self.synchronize()
+
+    def has_lost_final_point(self) -> bool:
+        """Return whether all volumes are marked as a point that this site has taken, but has no snapshots of."""
+        contents, known = [self.content(each) for each in self.record.active.values()], set(map(str, self.points))
+        return bool(contents) and all(self.record.settings.id in each and each not in known for each in contents)

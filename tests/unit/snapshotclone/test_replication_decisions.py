@@ -1,0 +1,168 @@
+"""Drive `decide` through random crashes, stale states and role changes, with a set of writes as a volume's content."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from dataclasses import replace
+from typing import Any, get_args
+
+import pytest
+from msgspec import structs
+
+from curve_storage.errors import Corruption
+from curve_storage.snapshotclone.replication import decide
+from curve_storage.snapshotclone.replication.format import Changes, Damage, Extent, Offer, PointId, Role, State
+
+Content = frozenset[int]
+
+
+class Model:
+    """One site. `content` is None while its volume has half of a point."""
+
+    peer: Model
+
+    def __init__(self, name: str, role: Role, rng: random.Random) -> None:
+        self.site = decide.Site(state=State(id=name, role=role, term=0), desired_role=role, is_held=role == "standby")
+        self.content: Content | None = frozenset()
+        self.points: dict[PointId, Content] = {}
+        self.diverged: list[Content] = []
+        self.uploads: dict[str, Content] = {}
+        self.history: list[State] = []
+        self.seen: State | None = None
+        self._rng = rng
+
+    def set(self, **changes: Any) -> None:
+        self.site = replace(self.site, **changes)
+
+    def set_state(self, **changes: Any) -> None:
+        self.set(state=structs.replace(self.site.state, **changes))
+
+    def request(self, role: Role, *, force: bool) -> None:
+        self.set(desired_role=role, is_forced=force, may_finish=True)
+
+    def crash(self) -> None:
+        self.seen = None
+        self.set(published=None, is_due=True, may_finish=True)
+        self.set_state(offer=None, damage=None)
+
+    def step(self, *, crashes: bool = False) -> decide.Action | None:
+        """Perform the next action or, with `crashes`, only a first part of it."""
+        action = decide.decide(self.site, self.seen)
+        match action:
+            case decide.TakePoint(number) | decide.Demote(number):
+                assert self.content is not None
+                self.points[PointId(number, self.site.state.id, f"{self._rng.getrandbits(32):08x}")] = self.content
+                self.set(last_number=number, is_due=False)
+                if isinstance(action, decide.Demote):
+                    assert self.site.is_forced or not self.site.is_in_use
+                    self.set(is_held=True, is_in_use=False)
+                    self.set_state(role="primary" if crashes else "standby")
+            case decide.Send(point, base, damage):
+                offer = Offer(point=point, base=base, repaired=damage.id if damage else None)
+                self.uploads[offer.id] = self.points[point] ^ (self.points[base] if base else frozenset())
+                self.set_state(offer=offer)
+            case decide.Publish(state):
+                self.history.append(state)
+                self.set(published=state)
+            case decide.Receive(offer):
+                self._receive(offer, crashes=crashes)
+            case decide.DeletePoints(points):
+                for each in points[: 1 if crashes else None]:
+                    del self.points[each]
+            case decide.EndForce(preserve):
+                self.diverged += [self.points[preserve]] if preserve else []
+                if not crashes:
+                    self.set(is_forced=False, preserved=preserve or self.site.preserved)
+            case decide.Promote(point, term):
+                self.content = None if crashes else self.points[point]
+                if not crashes:
+                    self.set(is_forced=False)
+                    self.set_state(role="primary", term=term)
+            case decide.Release():
+                self.set(is_held=False)
+        self.set_state(points=tuple(sorted(self.points)))
+        if crashes:
+            self.crash()
+        return action
+
+    def _receive(self, offer: Offer, *, crashes: bool) -> None:
+        assert self.site.is_held
+        self.content, changes = None, self.peer.uploads.get(offer.id)
+        self.set(may_finish=False)
+        if changes is None:
+            self.set_state(damage=Damage(id=str(self._rng.random()), offer=offer.id, uid="", offset=0))
+        elif not crashes:
+            self.content = self.points[offer.point] = changes ^ (self.points[offer.base] if offer.base else frozenset())
+
+
+def settle(*sites: Model) -> None:
+    for each in sites:
+        each.set(is_due=True, is_in_use=False, is_short_of_space=False)
+    for _, each in itertools.product(range(25), sites):
+        each.seen = each.peer.history[-1] if each.peer.history else None
+        each.step()
+    assert [each.step() for each in sites] == [None, None]
+
+
+def run(seed: int) -> Counter[type]:
+    rng, written, actions = random.Random(seed), set[int](), Counter[type]()
+    a, b = sites = Model("a", "primary", rng), Model("b", "standby", rng)
+    a.peer, b.peer = b, a
+    uses_force, loses_space = seed % 2 == 0, seed % 5 == 0
+    settle(a, b)
+    for number in range(600):
+        one, chance = rng.choice(sites), rng.random()
+        if chance < 0.5:
+            actions[type(one.step(crashes=rng.random() < 0.1))] += 1
+        elif chance < 0.75:
+            one.seen = rng.choice(one.peer.history[-rng.choice((1, 1, 1, 3, 1000)) :])
+        elif chance < 0.9 and not one.site.is_held:
+            written.add(number)
+            one.content |= {number}
+            one.set(is_due=True, is_in_use=rng.random() < 0.3, is_short_of_space=loses_space and rng.random() < 0.1)
+        elif chance > 0.98:
+            one.uploads.clear()
+        elif chance > 0.93:
+            one.request(rng.choice(("primary", "standby")), force=uses_force and rng.random() < 0.5)
+
+        common, usable = a.points.keys() & b.points.keys(), [each.content for each in sites if not each.site.is_held]
+        assert common or loses_space, f"seed {seed}: no common point"
+        assert all(a.points[each] == b.points[each] for each in common), f"seed {seed}: a point differs"
+        assert None not in usable, f"seed {seed}: half of a point is exposed"
+        assert uses_force or usable in ([], [written]), f"seed {seed}: a planned move has lost writes"
+        newest = [
+            each.content if each.site.state.role == "primary" else each.points[max(each.points)] for each in sites
+        ]
+        assert written == set().union(*newest, *a.diverged, *b.diverged), f"seed {seed}: writes are gone"
+
+    for one, role in zip(rng.sample(sites, 2), ("primary", "standby"), strict=True):
+        one.request(role, force=True)
+        settle(a, b)
+    settle(a, b)
+    assert a.content == b.content and max(len(a.points), len(b.points)) <= 2, f"seed {seed}: it does not recover"
+    return actions
+
+
+@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 3000), marks=pytest.mark.slow)])
+@pytest.mark.timeout(600)
+def test_sites_keep_a_common_point_and_every_write(seeds: range) -> None:
+    actions = sum(map(run, seeds), Counter())
+    assert all(actions[each] > 20 for each in get_args(decide.Action) if each is not decide.Remove), actions
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        Changes(4096, []),
+        Changes(1 << 30, []),
+        Changes(8192, [Extent(0, 4096, b"")]),
+        Changes(8192, [Extent(4096, 8192, b"")]),
+        Changes(8192, [Extent(4096, 4096, bytes(8192))]),
+        Changes(16384, [Extent(4096, 8192, b""), Extent(8192, 4096, b"")]),
+    ],
+)
+def test_changes_outside_their_range_are_refused(changes: Changes) -> None:
+    with pytest.raises(Corruption):
+        changes.check(4096, 16384)
