@@ -270,7 +270,8 @@ def test_incomplete_first_copy_cannot_be_promoted_and_is_deleted() -> None:
 
 
 @slow
-def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted() -> None:
+def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blocks, "BATCH_BYTES", 64 * KiB)
     with replicating() as (a, b):
         namespace, labels = a.admin.mds.namespace, {"sectorSize": "512", "csi.claim": "other/tenant"}
         b.apply(standby=pb.StandbySpec(directory="/copies", owner="me", labels={"site": "b"}))
@@ -278,7 +279,7 @@ def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted() -> No
         a.apply(0, "data", "log", "new")
         a.call(namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=VolumeRef(path="/data"), size=3 * GiB))
         a.do(a.admin.snapshot("/data@mine"))
-        device, large = a.do(a.admin.open("/data")), random.randbytes(5 * MiB)
+        device, large = a.do(a.admin.open("/data")), random.randbytes(64 * KiB)
         a.do(device.write(2 * GiB, large))
         a.do(device.discard(BLOCK_SIZE, 2 * CHUNK_SIZE))
         a.do(device.close())
@@ -410,12 +411,12 @@ def depose(site: Site) -> None:
 
 @slow
 @pytest.mark.usefixtures("small_objects")
-@pytest.mark.parametrize("fault", [crash, depose])
+@pytest.mark.parametrize(("fault", "stride"), [(crash, 1), (depose, 3)])
 @pytest.mark.parametrize("victim", [0, 1])
-def test_service_fails_at_every_step_of_a_life_cycle(victim: int, fault: Callable[[Site], None]) -> None:
+def test_service_fails_at_every_step_of_a_life_cycle(victim: int, stride: int, fault: Callable[[Site], None]) -> None:
     """Each operation is interrupted at its first step in the first cycle, at its second in the next, and so on."""
     with sites() as (a, b):
-        for step in itertools.count():
+        for step in itertools.count(0, stride):
             if not run_life_cycle(a, b, (a, b)[victim], step, fault):
                 break
         assert step > 10

@@ -49,6 +49,7 @@ class Model:
 
     def step(self, *, crashes: bool = False) -> decide.Action | None:
         """Perform the next action or, with `crashes`, only a first part of it."""
+        self.set(is_at_head=self.site.is_held and self.content == self.points.get(self.site.state.head, ()))
         action = decide.decide(self.site, self.seen)
         match action:
             case decide.TakePoint(number) | decide.Demote(number):
@@ -74,7 +75,8 @@ class Model:
             case decide.EndForce(preserve):
                 self.diverged += [self.points[preserve]] if preserve else []
                 if not crashes:
-                    self.set(is_forced=False, preserved=preserve or self.site.preserved)
+                    self.set(is_forced=False)
+                    self.set_state(preserved=preserve or self.site.state.preserved)
             case decide.Promote(point, term):
                 self.content = None if crashes else self.points[point]
                 if not crashes:
@@ -150,6 +152,22 @@ def run(seed: int) -> Counter[type]:
 def test_sites_keep_a_common_point_and_every_write(seeds: range) -> None:
     actions = sum(map(run, seeds), Counter())
     assert all(actions[each] > 20 for each in get_args(decide.Action) if each is not decide.Remove), actions
+
+
+@pytest.mark.parametrize("loser", [0, 1])
+def test_planned_move_works_after_two_primaries_were_demoted_at_once(loser: int) -> None:
+    a, b = sites = Model("a", "primary", random.Random(1)), Model("b", "standby", random.Random(2))
+    a.peer, b.peer = b, a
+    settle(a, b)
+    b.request("primary", force=True)
+    settle(a, b)
+    for number, each in enumerate(sites):
+        each.content = frozenset({number})
+        each.request("standby", force=number == loser)
+    settle(a, b)
+    sites[loser].request("primary", force=False)
+    settle(a, b)
+    assert sites[loser].site.state.role == "primary" and a.content == b.content == {1 - loser}
 
 
 @pytest.mark.parametrize(

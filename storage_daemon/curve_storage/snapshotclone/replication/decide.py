@@ -25,11 +25,11 @@ class Site:
     Attributes:
         state: Its present state, with the offer that it has uploaded last.
         published: The state that it has recently written to the store.
-        preserved: The point whose content a forced demotion has kept in diverged snapshots.
         last_number: The highest number that it has given to a point.
         busy_points: The points that full copies or backups are reading.
         is_held: A volume is attached to the replication.
         is_in_use: A node or a client has a volume.
+        is_at_head: Its volumes are held, and equal its head.
         has_lost_final_point: Its volumes are as its demotion left them, but somebody has deleted that point.
         is_due: The interval has passed, and there are volumes.
         is_short_of_space: Its points take space that applications need.
@@ -41,11 +41,11 @@ class Site:
     published: State | None = None
     is_forced: bool = False
     is_deleting: bool = False
-    preserved: PointId | None = None
     last_number: int = 0
     busy_points: frozenset[PointId] = frozenset()
     is_held: bool = False
     is_in_use: bool = False
+    is_at_head: bool = False
     has_lost_final_point: bool = False
     is_due: bool = False
     is_short_of_space: bool = False
@@ -175,7 +175,7 @@ def find_incoming(own: State, peer: State | None) -> Offer | None:
 def has_unique_data(site: Site, peer: State | None) -> bool:
     """Return whether a standby's head may have writes that exist nowhere else."""
     head = site.state.head
-    if head is None or head == site.preserved:
+    if head is None or head == site.state.preserved:
         return False
     return peer is None or not (head in peer.points or head.author == peer.id)
 
@@ -190,7 +190,7 @@ def _change_primary(site: Site, peer: State | None) -> Action | None:
 
 def _change_standby(site: Site, peer: State | None) -> Action | None:
     head = site.state.head
-    if site.has_lost_final_point:
+    if site.has_lost_final_point or _needs_higher_number(site, peer):
         return Demote(_next_number(site, peer))
     if site.desired_role == "standby":
         return EndForce(head if has_unique_data(site, peer) else None) if site.is_forced else None
@@ -206,12 +206,20 @@ def _change_standby(site: Site, peer: State | None) -> Action | None:
     return None
 
 
+def _needs_higher_number(site: Site, peer: State | None) -> bool:
+    """Return whether two primaries were demoted at once, and the point that was given up outranks this site's."""
+    head = site.state.head
+    if not (head and peer and peer.role == "standby" and peer.head == peer.preserved):
+        return False
+    return site.is_at_head and has_unique_data(site, peer) and not _is_newer(head, peer)
+
+
 def _find_acceptable(site: Site, peer: State | None) -> Offer | None:
     own, offer = site.state, find_incoming(site.state, peer)
     if offer is None or offer.base not in (None, *own.points) or _find_open_damage(own, offer):
         return None
     head = own.head
-    return offer if head is None or head in (offer.base, site.preserved) or head.author == offer.point.author else None
+    return offer if head is None or head in (offer.base, own.preserved) or head.author == offer.point.author else None
 
 
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:

@@ -112,6 +112,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         id: Chosen at random when the replication is created at this site.
         term: Raised by each promotion, so that two primaries can tell which one was promoted last.
         points: The complete points of which the site has snapshots.
+        preserved: The point whose content a forced demotion has kept in diverged snapshots.
         peer: The cluster ID of the other site, once it is known.
         problem: Why the site is failing, for the other site's status.
     """
@@ -120,6 +121,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     role: Role
     term: Annotated[int, Meta(ge=0)]
     points: Annotated[tuple[PointId, ...], Meta(max_length=1000)] = ()
+    preserved: PointId | None = None
     offer: Offer | None = None
     damage: Damage | None = None
     peer: Name = ""

@@ -11,7 +11,7 @@ import msgspec
 
 from curve_storage import standby
 from curve_storage.aio.tasks import TaskSet, ignore_exception
-from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, NotLeader
+from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
@@ -125,7 +125,7 @@ class ReplicationManager:
             if self._is_closed:
                 raise NotLeader("this snapshotclone instance is no longer active", todo="Retry the request")
             if runner.error:
-                raise runner.error
+                raise Unavailable(f"cannot read the replication's volumes: {runner.error}", where=name)
             await asyncio.sleep(0.02)
         raise _not_found(name)
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.errors import CurveError, DeadlineExceeded, Internal
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NoBackupStore
 from curve_storage.snapshotclone.replication import decide, format, records
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, State
@@ -31,6 +32,8 @@ _EAGER_SECONDS = 30.0
 _OBSERVE_SECONDS = 30.0
 _REPUBLISH_SECONDS = 90.0
 """An unchanged state is written again, in case it was damaged or a deposed instance has replaced it."""
+_REPEAT_SECONDS = 20.0
+"""The same, while an offer is waiting for its acknowledgement."""
 _FAILING_SECONDS = 10.0
 """Errors that end sooner, such as a snapshot that took too long, do not change the phase."""
 _FINISH_SECONDS = 10.0
@@ -101,7 +104,8 @@ class Runner:
         tasks = local.context.table.tasks.values()
         being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
         volumes = [local.volumes[each.volume_id] for each in record.active.values() if each.volume_id in local.volumes]
-        published = self._published if self._since(self._published_at) < _REPUBLISH_SECONDS else None
+        lifetime = _REPEAT_SECONDS if self._offer or (self.peer and self.peer.offer) else _REPUBLISH_SECONDS
+        published = self._published if self._since(self._published_at) < lifetime else None
         # The text of an error may differ in each attempt, which is no reason to write the state.
         problem = self.problem and ((published.problem if published else "") or self.problem)
         return decide.Site(
@@ -110,6 +114,7 @@ class Runner:
                 role=settings.role,
                 term=settings.term,
                 points=tuple(sorted(local.points)),
+                preserved=settings.preserved,
                 offer=self._offer,
                 damage=self._damage,
                 peer=self.bucket.peer,
@@ -120,7 +125,6 @@ class Runner:
             desired_role=settings.desired_role,
             is_forced=settings.is_forced,
             is_deleting=settings.is_deleting,
-            preserved=settings.preserved,
             last_number=record.last_number,
             busy_points=frozenset(
                 key
@@ -129,6 +133,8 @@ class Runner:
             ),
             is_held=any(map(local.content, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
+            is_at_head=bool(local.points)
+            and set(map(local.content, record.active.values())) == {str(max(local.points))},
             has_lost_final_point=local.has_lost_final_point(),
             is_due=bool(volumes) and self._since(self._taken_at) >= settings.interval_seconds,
             is_short_of_space=self.is_short_of_space,
@@ -259,7 +265,8 @@ class Runner:
                 await local.release(local.record.members)
             case decide.Remove():
                 await local.remove()
-                await self.bucket.clear()
+                with suppress(NoBackupStore):
+                    await self.bucket.clear()
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
 

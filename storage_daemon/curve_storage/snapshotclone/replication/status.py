@@ -143,6 +143,6 @@ def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
         used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
         return pb.PHASE_DEMOTING, used and f"waiting until no node uses {used}. Stop the applications"
     last = local.record.last_point
-    if own.head and own.head.author == own.id and own.head not in (site.preserved, last.id if last else None):
+    if own.head and own.head.author == own.id and own.head not in (own.preserved, last.id if last else None):
         return pb.PHASE_DEMOTING, "waiting for the other site to receive the final point"
     return None
