@@ -1,0 +1,200 @@
+"""Measure the age and the size of replicated points under pgbench, and what they cost the database. Requires root.
+
+Three phases alternate: pgbench alone, with a group snapshot in each interval, and with a replication. Both sites run on
+this machine, so the last phase also pays for the standby's CPU and disk. The exit status is 1 if a goal is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import re
+import signal
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import mean
+
+from bench.block.snapshots import Figure, ratio
+from bench.harness import output
+from bench.harness import replicated_database as database
+from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from bench.harness.database_jobs import postgres_server
+from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
+from curve_storage.cli.commands.backup import connect_service
+from curve_storage.cli.connect import call_mds
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone.replication.bucket import PREFIX
+from curve_storage.units import GiB, KiB, MiB
+
+_ALLOWANCE_BYTES = 64 * KiB
+_MERGE_SECONDS = 120
+
+
+class ReplicationBench:
+    """The phases on two running clusters. Each returns the transactions per second."""
+
+    def __init__(
+        self, options: argparse.Namespace, sites: list[BenchmarkCluster], client: Callable[..., str], store: Path
+    ) -> None:
+        self._options, self._client, self._store = options, client, store
+        self._primary, self._standby = sites
+        self.worst_age = 0.0
+        self.points: dict[str, pb.Point] = {}
+        self.state_bytes = 0
+
+    def _run_pgbench(self, meanwhile: Callable[[Future[float]], object]) -> float:
+        def run() -> float:
+            arguments = [f"--client={self._options.clients}", f"--time={self._options.interval}"]
+            printed = [
+                self._client("pgbench", "--no-vacuum", "--protocol=prepared", *arguments)
+                for _ in range(self._options.intervals)
+            ]
+            return mean(float(re.findall(r"^tps = ([\d.]+)", each, re.M)[0]) for each in printed)
+
+        with ThreadPoolExecutor(1) as pool:
+            meanwhile(rate := pool.submit(run))
+            return rate.result()
+
+    def prepare(self, report: LogFunction) -> None:
+        """Give each phase the same start: clean tables, a checkpoint, and no layers left to merge."""
+        self._client("psql", "-c", "TRUNCATE pgbench_history", "-c", "VACUUM", "-c", "CHECKPOINT")
+        deadline = time.monotonic() + _MERGE_SECONDS
+        while any(self._primary.playground.directory.rglob(f"{LAYER_PREFIX}*")):
+            if time.monotonic() > deadline:
+                return report("warning: the layers of the previous phase are still being merged")
+            time.sleep(2)
+
+    def alone(self) -> float:
+        return self._run_pgbench(lambda rate: None)
+
+    def with_snapshots(self) -> float:
+        config, groups = self._primary.playground.layout().client_file, list[str]()
+
+        def delete_oldest() -> None:
+            call_mds(config, lambda mds: mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=groups.pop(0))), 60)
+
+        def take() -> None:
+            groups.append(f"bench-{time.monotonic_ns()}")
+            volumes = [mds_pb2.VolumeRef(path=path) for path in database.VOLUMES]
+            request = snapshots_pb2.CreateRequest(volumes=volumes, name=groups[-1], skip_flush=True, for_backup=True)
+            call_mds(config, lambda mds: mds.snapshots.Create(request), 60)
+
+        def rotate(rate: Future[float]) -> None:
+            while not wait([rate], self._options.interval).done:
+                take()
+                delete_oldest()
+
+        take()
+        rate = self._run_pgbench(rotate)
+        delete_oldest()
+        return rate
+
+    def with_replication(self) -> float:
+        database.replicate(self._primary, self._standby, self._options.interval)
+        first = database.get_status(self._standby).last_point
+        before = database.wait_for(self._standby, lambda status: status.last_point != first)
+        rate = self._run_pgbench(lambda rate: asyncio.run(self._watch(rate, before.last_point)))
+        for site in (self._primary, self._standby):
+            site.curve("replication", "delete", database.NAME)
+        for volume in before.volumes:
+            self._standby.curve("volume", "delete", volume.path, "--force")
+        return rate
+
+    async def _watch(self, rate: Future[float], point: pb.Point) -> None:
+        """Record each point until the first one after pgbench. Its age counts until its successor is seen."""
+        async with connect_service(self._standby.playground.layout().client_file) as client:
+            while True:
+                await asyncio.sleep(0.5 if time.time() - point.taken_ms / 1000 > self._options.interval - 3 else 2.5)
+                newest = (await client.replications.Get(pb.ReplicationRef(name=database.NAME))).last_point
+                self.worst_age = max(self.worst_age, age := time.time() - point.taken_ms / 1000)
+                # The primary writes its state twice in each round.
+                states = 2 * sum(each.stat().st_size for each in self._store.glob(f"{PREFIX}/state-*/*"))
+                self.state_bytes = max(self.state_bytes, states)
+                if is_new := newest != point:
+                    point = self.points[newest.snapshot] = newest
+                if rate.done() and (is_new or age > self._options.interval + 300):
+                    return
+
+
+def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -> list[Figure]:
+    store, rates = directory / "store", defaultdict[str, list[float]](list)
+    with ExitStack() as cleanup:
+        size = (2 * options.gib + 2) * GiB
+        sites = [
+            cleanup.enter_context(
+                benchmark_cluster(
+                    directory,
+                    report,
+                    pool_size=size,
+                    sparse=True,
+                    backup_store=str(store),
+                    volumehost=not suffix,
+                    suffix=suffix,
+                )
+            )
+            for suffix in ("", "-standby")
+        ]
+        data = database.create_database(sites[0], directory, options.gib, options.scale, cleanup)
+        bench = ReplicationBench(options, sites, cleanup.enter_context(postgres_server(data)), store)
+        phases = [bench.alone, bench.with_snapshots, bench.with_replication]
+        for number in range(options.rounds):
+            # Each round starts with another phase, so that a trend favours none.
+            for phase in phases[number % 3 :] + phases[: number % 3]:
+                bench.prepare(report)
+                rates[phase.__name__].append(rate := phase())
+                report(f"pgbench {phase.__name__.replace('_', ' ')}: {rate:,.0f} transactions per second")
+    points, alone = bench.points.values(), mean(rates["alone"])
+    excess = [
+        max(0, each.uploaded_bytes + bench.state_bytes - _ALLOWANCE_BYTES) / max(1, each.changed_bytes)
+        for each in points
+    ]
+    uploaded, changed = sum(each.uploaded_bytes for each in points), sum(each.changed_bytes for each in points)
+    return [
+        Figure(
+            "Worst age of the newest point, s",
+            bench.worst_age,
+            at_most=options.interval + 15,
+            detail=f"{len(points)} points",
+        ),
+        Figure(
+            "Worst (uploaded - 64 KiB) / changed",
+            max(excess, default=0),
+            at_most=1.05,
+            detail=f"in total {uploaded / MiB:,.1f} / {changed / MiB:,.1f} MiB",
+        ),
+        ratio("pgbench with snapshots / alone", mean(rates["with_snapshots"]), alone, "tps", at_least=0.8),
+        ratio("pgbench with replication / alone", mean(rates["with_replication"]), alone, "tps", at_least=0.8),
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.block.replication", description=__doc__)
+    parser.add_argument("--interval", type=int, default=60, help="seconds between two points")
+    parser.add_argument("--intervals", type=int, default=10, help="intervals in each phase")
+    parser.add_argument("--rounds", type=int, default=3, help="how often each phase runs")
+    parser.add_argument("--clients", type=int, default=4, help="the clients of pgbench")
+    parser.add_argument("--scale", type=int, default=20, help="the scale of pgbench; each unit is about 15 MiB")
+    parser.add_argument("--gib", type=int, default=2, help="the size of each of the two volumes")
+    parser.add_argument("--dir", type=Path, help="a directory with room for six copies of the database")
+    options, report = parser.parse_args(), progress()
+    require("mkfs.xfs")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with workspace(options.dir, report) as directory:
+        # PostgreSQL refuses to run as root.
+        directory.chmod(0o711)
+        figures = measure(directory, options, report)
+    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
+    for figure in figures:
+        table.add_row(*figure.row())
+    output.console(160).print(table)
+    sys.exit(any("missed" in figure.row() for figure in figures))
+
+
+if __name__ == "__main__":
+    main()
