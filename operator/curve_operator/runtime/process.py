@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import kopf
 
+from curve_kube.leader_election import LeaderElector
 from curve_operator.api import kinds
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
 from curve_operator.kube.client import KubeClient, connect
-from curve_operator.kube.leader_election import LeaderElector
 from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from curve_operator.kube import leader_election as module
-from curve_operator.kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
+from curve_kube import leader_election as module
+from curve_kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
 from curve_storage.clock import ManualClock
 from curve_storage.errors import Aborted, AlreadyExists, Unavailable
 

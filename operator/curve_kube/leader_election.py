@@ -1,4 +1,4 @@
-"""Leader election with a Kubernetes Lease: one operator process reconciles while the others stand by.
+"""Leader election with a Kubernetes Lease: one process reconciles while the others stand by.
 
 Clocks of different processes are never compared. A candidate measures on its own monotonic clock how long the Lease has
 been unchanged, and the leader stops acting before any candidate can consider the Lease expired.
@@ -32,7 +32,7 @@ ABORT_DEADLINE = RENEW_DEADLINE + RENEW_INTERVAL
 It must be less than LEASE_DURATION.
 """
 
-log = logs.get("curve_operator.kube.leader_election")
+log = logs.get("curve_kube.leader_election")
 
 
 class LeaseApi(Protocol):
@@ -117,7 +117,7 @@ class LeaderElector:
                     return
                 if not logged:
                     log.info(
-                        "standing by while another operator replica holds the leader Lease",
+                        "standing by while another replica holds the leader Lease",
                         holder=self._observed.fingerprint[0],
                     )
                     logged = True
