@@ -345,7 +345,7 @@ def render_crds() -> str:
         [
             f"{NOTE}# Custom resources\n",
             introduction,
-            *map(_resource, ("CurveCluster", "CurveFilesystem", "CurveSnapshotSchedule")),
+            *map(_resource, ("CurveCluster", "CurveFilesystem", "CurveSnapshotSchedule", "CurveReplication")),
         ]
     )
 

@@ -184,6 +184,24 @@ BOARDS = [
             Chart("Expired snapshots per hour", "short", hourly("curve_operator_expired_snapshots_total", "pod")),
             Chart("Instant restores: progress", "percentunit", top(gauge("curve_volume_restored_ratio", "path"))),
             Chart("Instant restores: fetched for reads", "binBps", rate("curve_snapshotclone_fetched_bytes_total")),
+            Chart(
+                "Standby site: age of the last point",
+                "s",
+                top(gauge("curve_replication_point_age_seconds", "replication")),
+            ),
+            Chart("Standby site: interval", "s", top(gauge("curve_replication_interval_seconds", "replication"))),
+            Chart("Standby site: role and phase", "bool", gauge("curve_replication_info", "replication, role, phase")),
+            Chart(
+                "Standby site: size of the last point",
+                "bytes",
+                top(gauge("curve_replication_point_bytes", "replication")),
+            ),
+            Chart("Standby site: throughput", "binBps", rate("curve_replication_transferred_bytes_total", "direction")),
+            Chart(
+                "Standby site: diverged snapshots",
+                "short",
+                gauge("curve_replication_diverged_snapshots", "replication"),
+            ),
         ],
     ),
 ]

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from functools import partial
+from typing import cast
 
 import uvloop
 from grpc import aio
@@ -19,6 +20,8 @@ from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options, parse
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.recovery import controller as rounds
+from curve_csi.replication.controller import ReplicationController
+from curve_csi.replication.guard import BlockGuard, SharedGuard
 from curve_csi.server.identity import IdentityService
 from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
@@ -55,6 +58,7 @@ class Driver:
         self._nodes = create_node_directory(options.nodes)
         self._servers: list[aio.Server] = []
         self._cluster: Cluster | None = None
+        self._api: client.RestClient | None = None
         self._host: VolumeHostClient | None = None
         self._http: HttpEndpoint | None = None
         self._registrations: list[Registration] = []
@@ -68,6 +72,11 @@ class Driver:
             self._cluster = Cluster(load(ClientConfig, options.client))
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
+            if options.replication_namespace and options.kind == "block":
+                self._api = client.RestClient(credentials.in_cluster_or_kubeconfig())
+                drivers = {each.kind: each.driver for each in options.for_each_driver()}
+                replications = ReplicationController(self._api, self._cluster, options.replication_namespace, drivers)
+                self._background_tasks.append(asyncio.create_task(replications.run()))
         if options.role in ("node", "all"):
             self._host = VolumeHostClient(options.volumehost)
         if options.signer:
@@ -95,6 +104,10 @@ class Driver:
         if self._cluster is not None:
             controller, background_tasks = services.controller(options, self._cluster, self._nodes)
             self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
+            if self._api is not None:
+                kind = BlockGuard if options.kind == "block" else SharedGuard
+                guard = kind(controller, self._api, options.replication_namespace, self._cluster, options.driver)
+                controller = cast(csi_pb2_grpc.ControllerServicer, guard)
             csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
             if services.add_snapshot_services:
                 services.add_snapshot_services(server, options, self._cluster)
@@ -157,6 +170,8 @@ class Driver:
         if self._http is not None:
             await self._http.stop()
         await self._nodes.close()
+        if self._api is not None:
+            await self._api.close()
         if self._cluster is not None:
             await self._cluster.close()
         if self._host is not None:

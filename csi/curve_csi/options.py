@@ -40,6 +40,7 @@ class Options:
     log_level: str = "info"
     recover: dict[str, str] = field(default_factory=dict)
     node_loss_after: float = 0.0
+    replication_namespace: str = ""
 
     def for_each_driver(self) -> list[Options]:
         """Return the options of each driver that the process serves, with its own kind, name and endpoint."""
@@ -128,6 +129,9 @@ def parse(arguments: list[str]) -> Options:
         help="with --recover: move pods off a node that is not ready and has missed heartbeats for this long; 0 "
         "disables this",
     )
+    parser.add_argument(
+        "--replication-namespace", default="", help="carry out the CurveReplications in this namespace (controller)"
+    )
     parser.add_argument("--log-level", default="info")
     found = parser.parse_args(arguments)
     nodes = dict((*entry.split("=", 1), "")[:2] for entry in found.node)
@@ -157,6 +161,7 @@ def parse(arguments: list[str]) -> Options:
         log_level=found.log_level,
         recover={kind: name for kind, _, name in (entry.partition("=") for entry in found.recover)},
         node_loss_after=found.node_loss_after,
+        replication_namespace=found.replication_namespace,
     )
     if any(kind not in KINDS or not name for kind, name in options.recover.items()):
         raise ConfigError(

@@ -83,6 +83,25 @@ def pod(
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": DEFAULT}, "spec": spec}
 
 
+def stateful_set(name: str, *claims: dict[str, Any]) -> dict[str, Any]:
+    """Return a StatefulSet with one idle pod, which mounts a PVC like each of `claims` at /NAME."""
+    names, labels = [each["metadata"]["name"] for each in claims], {"app": name}
+    spec = pod(name, "", "exec sleep infinity", restart="Always")["spec"] | {"volumes": []}
+    spec["containers"][0]["volumeMounts"] = [{"name": each, "mountPath": f"/{each}"} for each in names]
+    templates = [{"metadata": {"name": each["metadata"]["name"]}, "spec": each["spec"]} for each in claims]
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "metadata": {"name": name, "namespace": DEFAULT},
+        "spec": {
+            "serviceName": name,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": spec},
+            "volumeClaimTemplates": templates,
+        },
+    }
+
+
 class Workload:
     """Inspects and deletes test pods and PVCs in the default namespace."""
 

@@ -58,6 +58,10 @@ class _Claim(msgspec.Struct, frozen=True):
     spec: _Spec
 
 
+class _ReplicatedClaim(_Claim, frozen=True):
+    size: Annotated[str, msgspec.Meta(pattern=r"\A[0-9][0-9A-Za-z.]{0,31}\Z")]
+
+
 class _Row(msgspec.Struct, frozen=True):
     """The fields of a backup in the JSON output of `curve backup list`."""
 
@@ -219,14 +223,7 @@ def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, dri
         "metadata": {"name": name, "namespace": namespace, "labels": labels},
         "spec": {"source": {"volumeSnapshotContentName": name}},
     }
-    metadata: dict[str, Any] = {
-        "name": backup.name,
-        "namespace": namespace,
-        "labels": {key: value for key, value in stored.metadata.labels.items() if not _RESERVED_KEY.fullmatch(key)},
-    }
-    # Helm adopts an existing PVC only if it has these annotations.
-    if re.fullmatch("[a-z0-9.-]{1,53}", release := stored.metadata.annotations.get(_HELM_RELEASE, "")):
-        metadata["annotations"] = {_HELM_RELEASE: release, _HELM_NAMESPACE: namespace}
+    metadata = _build_metadata(stored, backup.name, namespace)
     spec = msgspec.to_builtins(stored.spec) | {
         "storageClassName": storage_class,
         "resources": {"requests": {"storage": format_quantity(max(-(-backup.size // MiB), 1) * MiB)}},
@@ -237,3 +234,28 @@ def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, dri
         snapshot,
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec},
     ]
+
+
+def build_replicated_claim(manifest: str, name: str, namespace: str) -> dict[str, Any]:
+    """Return the PVC that the other site of a replication has described. Raises InvalidArgument."""
+    try:
+        stored = msgspec.json.decode(manifest, type=_ReplicatedClaim)
+    except (RecursionError, msgspec.MsgspecError) as error:
+        raise InvalidArgument(
+            f"the other site has sent no valid description of it: {error}", todo="Create the PVC yourself"
+        ) from None
+    spec = msgspec.to_builtins(stored.spec) | {"resources": {"requests": {"storage": stored.size}}}
+    metadata = _build_metadata(stored, name, namespace)
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
+
+
+def _build_metadata(stored: _Claim, name: str, namespace: str) -> dict[str, Any]:
+    metadata: dict[str, Any] = {
+        "name": name,
+        "namespace": namespace,
+        "labels": {key: value for key, value in stored.metadata.labels.items() if not _RESERVED_KEY.fullmatch(key)},
+    }
+    # Helm adopts an existing PVC only if it has these annotations.
+    if re.fullmatch("[a-z0-9.-]{1,53}", release := stored.metadata.annotations.get(_HELM_RELEASE, "")):
+        metadata["annotations"] = {_HELM_RELEASE: release, _HELM_NAMESPACE: namespace}
+    return metadata

@@ -12,7 +12,7 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
-from curve_kubectl import bench, dashboard, options, preflight, probe_pod, restore, status, support, trash
+from curve_kubectl import bench, dashboard, options, preflight, probe_pod, replication, restore, status, support, trash
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_operator import inventory
@@ -189,6 +189,7 @@ def save_support_bundle(
 
 app.command("dashboard")(dashboard.open_dashboard)
 app.command("restore")(restore.restore_claims)
+app.add_typer(replication.app, name="replication")
 app.add_typer(trash.app, name="trash")
 # An encrypted default file system needs its keyring before Curve is installed, when there is no pod to forward to.
 _key_app = typer.Typer(help="Create a keyring on this computer. The other `key` commands run in the pod.")
@@ -203,7 +204,7 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
         return rest
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
-    is_own = first in ("-h", "--help", "trash", *(command.name for command in app.registered_commands))
+    is_own = first in ("-h", "--help", "replication", "trash", *(command.name for command in app.registered_commands))
     is_own = is_own or invocation.arguments[:2] == ["key", "generate"]
     return None if is_own and not invocation.node else invocation.arguments
 

@@ -241,14 +241,14 @@ def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, me
         restore.report(message)
     binds_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
     if binds_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
-        if node := _choose_node(user, restore.storage_class):
+        if node := choose_node(user, restore.storage_class):
             user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
         else:
             restore.result = "needs a pod"
             restore.report("the download begins when a pod uses the PVC. Repeat the command afterwards to clean up")
 
 
-def _choose_node(user: Kubectl, storage_class: Mapping[str, Any]) -> str:
+def choose_node(user: Kubectl, storage_class: Mapping[str, Any]) -> str:
     """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods."""
     if storage_class.get("allowedTopologies") or storage_class.get("parameters", {}).get("accessibility") == "zone":
         return ""

@@ -37,6 +37,7 @@ _FIELDS = {
     Resource(names.SNAPSHOT_API, "VolumeSnapshot", "volumesnapshots"): "snapshots",
     Resource(names.API, names.KIND, names.PLURAL): "conditions",
     Resource(names.API, names.FILESYSTEM_KIND, "curvefilesystems"): "conditions",
+    Resource(names.API, names.REPLICATION_KIND, "curvereplications"): "conditions",
     Resource(names.API, names.SCHEDULE_KIND, "curvesnapshotschedules"): "conditions",
 }
 """The field of `kube.Kubernetes` that is unknown without each resource."""
@@ -71,7 +72,7 @@ def convert(objects: Iterable[Object], namespace: str, failures: Mapping[str, st
     pods = [_pod(each, namespace) for each in unfinished]
     pods = [pod for pod in pods if pod.component or any((pod.namespace, name) in keys for name in pod.claims)]
     snapshots = [each for each in map(_snapshot, by_kind["VolumeSnapshot"]) if (each.namespace, each.claim) in keys]
-    own = [each for kind in (names.KIND, names.FILESYSTEM_KIND) for each in by_kind[kind]]
+    own = [each for kind in (names.KIND, names.FILESYSTEM_KIND, names.REPLICATION_KIND) for each in by_kind[kind]]
     own = [each for each in own if each["metadata"]["namespace"] == namespace] + by_kind[names.SCHEDULE_KIND]
     records = kube.Kubernetes(
         claims=claims,

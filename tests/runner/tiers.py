@@ -46,7 +46,8 @@ _DATABASE_TESTS = tuple(
     f"e2e/tests/test_{name}.py" for name in ("databases", "shared_disk", "cloudnative_pg", "encrypted_databases")
 )
 _LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
-_RESTORE_TEST, _VELERO_TEST = _BACKUP_TESTS = ("e2e/tests/test_namespace_restore.py", "e2e/tests/test_velero.py")
+_BACKUP_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("namespace_restore", "standby_site", "velero"))
+_RESTORE_TEST, _STANDBY_TEST, _VELERO_TEST = _BACKUP_TESTS
 _PLATFORM_TESTS = {
     "oldest": "e2e/tests/test_oldest_kubernetes.py",
     "dockerfile": "e2e/tests/test_dockerfile.py",
@@ -109,6 +110,7 @@ PARTS: dict[str, tuple[Stage, ...]] = {
     "databases": (Stage("databases", _DATABASE_TESTS, retry_timeouts=True),),
     "backups": (
         Stage("backups", (_RESTORE_TEST,), retry_timeouts=True),
+        Stage("standby", (_STANDBY_TEST,), retry_timeouts=True),
         # Its first run compiles Velero.
         Stage("velero", (_VELERO_TEST,), retry_timeouts=True, limit=5400.0),
     ),

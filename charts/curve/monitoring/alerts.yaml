@@ -250,6 +250,24 @@ groups:
     annotations:
       summary: Scheduled snapshots or backups are failing.
       runbook_url: docs/troubleshooting/runbooks.md#curvesnapshotschedulefailing
+  - alert: CurveReplicationLagging
+    expr: max by (curve_cluster, replication) (curve_replication_point_age_seconds) > 5 * max by (curve_cluster,
+      replication) (curve_replication_interval_seconds)
+    for: 2m
+    labels:
+      severity: warning
+    annotations:
+      summary: The replication {{ $labels.replication }} has had no new point for {{ $value | humanizeDuration
+        }}.
+      runbook_url: docs/troubleshooting/runbooks.md#curvereplicationlagging
+  - alert: CurveReplicationSuperseded
+    expr: max by (curve_cluster, replication) (curve_replication_info{phase="Superseded"})
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: Both sites of the replication {{ $labels.replication }} are primary.
+      runbook_url: docs/troubleshooting/runbooks.md#curvereplicationsuperseded
   - alert: CurveCertificateExpiring
     expr: min by (curve_cluster, role) (curve_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
       or min by (curve_cluster, node) (curve_node_certificate_expiry_timestamp_seconds > 0) - time() <

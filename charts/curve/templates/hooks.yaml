@@ -1,7 +1,7 @@
 {{- /* Helm installs the directory crds/, but does not upgrade it. */}}
 {{- if and .Values.operator.enabled .Values.operator.upgradeCrds }}
 {{- $names := list }}
-{{- range list "curveclusters" "curvefilesystems" "curvesnapshotschedules" }}{{ $names = append $names (printf "%s.operator.curve.io" .) }}{{ end }}
+{{- range list "curveclusters" "curvefilesystems" "curvesnapshotschedules" "curvereplications" }}{{ $names = append $names (printf "%s.operator.curve.io" .) }}{{ end }}
 {{- $rule := dict "apiGroups" (list "apiextensions.k8s.io") "resources" (list "customresourcedefinitions") "resourceNames" $names "verbs" (list "create" "patch") }}
 {{ include "curve.hookJob" (dict "root" . "name" "curve-apply-crds" "event" "pre-upgrade" "args" (list "apply-crds") "role" "ClusterRole" "rules" (list $rule)) }}
 {{- end }}

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from curve_operator import names
 from curve_operator.api import cluster_spec as spec
-from curve_operator.api import filesystem, snapshot_schedule
+from curve_operator.api import filesystem, replication, snapshot_schedule
 from curve_operator.api.base import ApiModel, Rule
 from curve_operator.api.cluster_status import ClusterStatus
 
@@ -112,5 +112,21 @@ SCHEDULE = ResourceKind(
         },
     ),
 )
+REPLICATION = ResourceKind(
+    names.REPLICATION_KIND,
+    "curvereplications",
+    "The replication of a group of PVCs between this Curve cluster and another site, through their backup bucket",
+    replication.ReplicationSpec,
+    replication.ReplicationStatus,
+    (
+        ("Claims in", "string", ".spec.claims.namespace", 0),
+        ("Role", "string", ".status.role", 0),
+        _PHASE,
+        ("Ready", "string", '.status.conditions[?(@.type=="Ready")].status', 0),
+        ("Last point", "date", ".status.lastSyncTime", 0),
+        *_LAST,
+    ),
+    ({"rule": "size(self.metadata.name) <= 63", "message": "a replication's name can have at most 63 characters"},),
+)
 
-ALL = (CLUSTER, FILESYSTEM, SCHEDULE)
+ALL = (CLUSTER, FILESYSTEM, SCHEDULE, REPLICATION)

@@ -30,10 +30,16 @@ DEFAULT_SCHEDULE_STATUS = {
     "message": "no operator has reconciled this schedule yet. If this persists, set the Helm value "
     "operator.snapshotSchedules.enabled",
 }
+DEFAULT_REPLICATION_STATUS = {
+    **DEFAULT_STATUS,
+    "message": "no CSI controller has reconciled this replication yet. If this persists, check that it is in the "
+    "namespace of Curve's block driver",
+}
 
 
 def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
-    status = DEFAULT_SCHEDULE_STATUS if resource is kinds.SCHEDULE else DEFAULT_STATUS
+    special = {names.SCHEDULE_KIND: DEFAULT_SCHEDULE_STATUS, names.REPLICATION_KIND: DEFAULT_REPLICATION_STATUS}
+    status = special.get(resource.kind, DEFAULT_STATUS)
     schema = {
         "type": "object",
         "required": ["spec"],

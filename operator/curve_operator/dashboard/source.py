@@ -23,7 +23,7 @@ MAX_PAUSE_SECONDS = 60.0
 PAUSE_FACTOR = 10
 """Between two listings, the API server is left alone for this many times as long as the first one took."""
 _LISTING_WAIT_SECONDS = 2.0
-_OWN_KINDS = (names.KIND, names.FILESYSTEM_KIND)
+_OWN_KINDS = (names.KIND, names.FILESYSTEM_KIND, names.REPLICATION_KIND)
 
 
 class StateSource:

@@ -13,6 +13,7 @@ from curve_storage.dashboard.monitor import CHARTED
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
+from curve_storage.diagnosis.replications import list_replications
 from curve_storage.diagnosis.report import INFO, SEVERITIES, Explanation, Impact, Load
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 
@@ -215,6 +216,7 @@ def _protection(view: View, query: Query) -> Data:
     }
     return {
         **{name: _paginate(sorted(rows, key=lambda row: -row.created), query, name) for name, rows in lists.items()},
+        "replications": _paginate(list_replications(state), query, "replications"),
         "has_backup_store": state.unknown.get("backups") != NO_BACKUP_STORE,
         "claim_names": {volume.path: volume.name for volume in state.volumes if volume.path},
         "metadata_backup": max(state.values("curve_metadata_backup_last_success_timestamp_seconds"), default=None),

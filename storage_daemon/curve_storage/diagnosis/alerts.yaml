@@ -402,6 +402,29 @@ CurveSnapshotScheduleFailing:
     `kubectl get curvesnapshotschedules -A` shows which schedule, and its status gives the cause.
   remedy: Fix the cause, and [verify the next run](../how-to/nightly-backups.md#verify).
 
+CurveReplicationLagging:
+  expr: |-
+    max by (curve_cluster, replication) (curve_replication_point_age_seconds)
+    > ${replication_lagging.intervals} * max by (curve_cluster, replication) (curve_replication_interval_seconds)
+  for: 2m
+  severity: warning
+  summary: The replication {{ $labels.replication }} has had no new point for {{ $value | humanizeDuration }}.
+  meaning: >-
+    The newest point at the standby site is more than ${replication_lagging.intervals} intervals old. Both sites report
+    this, also during a long first copy, and after a failover until the failed site has become the standby.
+  impact: A failover would lose everything that was written since that point. Applications are unaffected.
+  diagnosis: Run `kubectl curve replication status` at both sites, and check the bucket and the standby's free space.
+
+CurveReplicationSuperseded:
+  expr: max by (curve_cluster, replication) (curve_replication_info{phase="Superseded"})
+  for: 1m
+  severity: critical
+  summary: Both sites of the replication {{ $labels.replication }} are primary.
+  meaning: The other site was promoted by force, and this site has not been demoted.
+  impact: Applications at this site may still run on outdated data, and their writes will be set aside.
+  diagnosis: >-
+    `kubectl curve replication status` shows the role of each site. Find out which of them your clients use.
+
 CurveCertificateExpiring:
   expr: |-
     min by (curve_cluster, role) (curve_certificate_expiry_timestamp_seconds) - time()

@@ -29,6 +29,13 @@ waiting_for_consumer:
   link: claim
   summary: The claim is waiting for its first pod.
   remedy: Create a pod that uses the claim.
+waiting_for_promotion:
+  <<: *pending
+  severity: info
+  link: claim
+  summary: The claim is at a standby site, and is usable only after a promotion.
+  remedy: Nothing is wrong, unless you want to fail over.
+  runbook: how-to/standby-site.md
 claim_in_use:
   <<: *pending
   severity: info
@@ -394,6 +401,20 @@ backup_stale:
   thresholds: {hours: 26}
   remedy: See the cause in `curve status`, or in the condition BackedUp of the CurveCluster.
   runbook: CurveBackupStale
+replication_superseded:
+  severity: critical
+  summary: Both sites of a replication are primary, and this one has outdated data.
+  remedy: >-
+    Stop the application at this site, and [demote it](../how-to/standby-site.md#bring-the-failed-site-back) with
+    `--force`.
+  runbook: CurveReplicationSuperseded
+replication_lagging:
+  summary: The newest point of a replication is old, so a failover would lose more than intended.
+  thresholds: {intervals: 5}
+  remedy: >-
+    Remove the cause that `curve replication list` gives at either site. If the primary site is lost,
+    [fail over](../how-to/standby-site.md#fail-over-after-a-disaster).
+  runbook: CurveReplicationLagging
 certificate_expiring:
   summary: A certificate expires soon.
   thresholds: {days: 14}

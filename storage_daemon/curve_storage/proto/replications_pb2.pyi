@@ -369,6 +369,7 @@ class Replication(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     PEER_CLUSTER_ID_FIELD_NUMBER: _builtins.int
     PEER_ROLE_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___Role.ValueType
     """The present role. After a promotion, it changes when nodes can attach all volumes."""
@@ -400,6 +401,10 @@ class Replication(_message.Message):
 
     @_builtins.property
     def diverged(self) -> _containers.RepeatedCompositeFieldContainer[Global___DivergedSnapshot]: ...
+    @_builtins.property
+    def standby(self) -> Global___StandbySpec:
+        """As last applied. By its labels, a controller recognizes the replications that it made."""
+
     def __init__(
         self,
         *,
@@ -418,10 +423,11 @@ class Replication(_message.Message):
         description: _builtins.str = ...,
         peer_cluster_id: _builtins.str = ...,
         peer_role: Global___Role.ValueType = ...,
+        standby: Global___StandbySpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_point", b"last_point"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_point", b"last_point", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "description", b"description", "desired_role", b"desired_role", "diverged", b"diverged", "force_token", b"force_token", "interval_seconds", b"interval_seconds", "last_point", b"last_point", "message", b"message", "name", b"name", "peer_cluster_id", b"peer_cluster_id", "peer_role", b"peer_role", "phase", b"phase", "retained", b"retained", "role", b"role", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "description", b"description", "desired_role", b"desired_role", "diverged", b"diverged", "force_token", b"force_token", "interval_seconds", b"interval_seconds", "last_point", b"last_point", "message", b"message", "name", b"name", "peer_cluster_id", b"peer_cluster_id", "peer_role", b"peer_role", "phase", b"phase", "retained", b"retained", "role", b"role", "standby", b"standby", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

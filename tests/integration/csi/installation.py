@@ -39,6 +39,7 @@ from tests.support.waiting import WaitTimeout
 
 CONTROLLERS = [f"persistentvolume{name}-controller" for name in ("-binder", "-protection", "claim-protection")]
 BLOCK = 4096
+NODE = "node1"
 LONG_LEASE = ("--leader-election-lease-duration=10m", "--leader-election-renew-deadline=9m")
 """Nothing here restarts a process that has lost its lease on a busy machine."""
 
@@ -49,14 +50,19 @@ class LocalInstallation:
     With `shared`, it also has the file system driver, and mounts the file system `shared`, which needs root.
     """
 
-    def __init__(self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool) -> None:
+    def __init__(self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool, disks: int) -> None:
         self.directory, self.bucket, self._stack = directory, bucket, stack
         self.socket = directory / "csi.sock"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         playground = Playground(directory / "playground", print)
         stack.callback(lambda: asyncio.run(playground.down(delete=True)))
         options = PlaygroundOptions(
-            pool_size=20 * GiB, sparse=True, volumehost=shared, files=shared, backup_store=str(bucket)
+            chunkservers=disks,
+            pool_size=20 * GiB,
+            sparse=True,
+            volumehost=shared,
+            files=shared,
+            backup_store=str(bucket),
         )
         self.layout = asyncio.run(playground.up(options, timeout=240))
         self.plane = stack.enter_context(ControlPlane(directory, controllers=CONTROLLERS))
@@ -65,23 +71,25 @@ class LocalInstallation:
         registry = "--set=imageRegistry=registry.example.com"
         assert self.helm("install", "curve", CHART, "--create-namespace", registry, classes) == ""
 
-        self._start_driver("block", "")
         if shared:
             self.with_cluster(lambda cluster: lifecycle.create(cluster, FILESYSTEM, store="", options={}))
             (directory / FILESYSTEM).mkdir()
             mount = MountRequest(filesystem=FILESYSTEM, path=str(directory / FILESYSTEM))
             FsPlayground(playground, directory).host("MountFilesystem", mount)
-            self._start_driver("fs", "fs-")
+        self._start_drivers(["", "fs-"] if shared else [""])
         self._start_container("curve-snapshot-controller", "snapshot-controller", "snapshot-controller")
 
-    def _start_driver(self, kind: str, prefix: str) -> None:
-        socket = self.directory / f"{prefix}csi.sock"
-        driver = [sys.executable, "-m", "curve_csi", "controller", f"--kind={kind}", f"--endpoint=unix:{socket}"]
+    def _start_drivers(self, prefixes: list[str]) -> None:
+        sockets = {prefix: self.directory / f"{prefix}csi.sock" for prefix in prefixes}
+        options = [f"--{prefix}endpoint=unix:{socket}" for prefix, socket in sockets.items()]
+        options += [each for each in self._arguments("curve-csi-controller", "driver") if "--replication" in each]
+        options += [f"--client={self.layout.client_file}", f"--node={NODE}"]
         kubeconfig = self.kubeconfig("curve-csi-controller")
-        self.start(f"{prefix}driver", *driver, f"--client={self.layout.client_file}", KUBECONFIG=kubeconfig)
-        self.until("the driver listens", socket.exists)
-        for name in ("provisioner", "snapshotter"):
-            self._start_container("curve-csi-controller", prefix + name, f"csi-{name}", f"--csi-address={socket}")
+        self.start("driver", sys.executable, "-m", "curve_csi", "controller", *options, KUBECONFIG=kubeconfig)
+        for prefix, socket in sockets.items():
+            self.until("the driver listens", socket.exists)
+            for name in ("provisioner", "snapshotter"):
+                self._start_container("curve-csi-controller", prefix + name, f"csi-{name}", f"--csi-address={socket}")
 
     def start(self, name: str, *command: str | Path, **environment: str) -> None:
         """Start a process that runs until the installation is removed."""
@@ -142,9 +150,11 @@ class LocalInstallation:
             time.sleep(0.5)
 
     def volume_of(self, claim: str) -> str:
-        """Wait until a PVC is bound, and return the name of its PersistentVolume."""
-        self.until(f"PVC {claim} is bound", lambda: self.get("pvc", claim)["status"]["phase"] == "Bound")
-        return self.get("pvc", claim)["spec"]["volumeName"]
+        """Wait until a PVC, given as [NAMESPACE/]NAME, is bound, and return the name of its PersistentVolume."""
+        namespace, _, name = claim.rpartition("/")
+        query = ("pvc", name, f"--namespace={namespace or 'default'}")
+        self.until(f"PVC {claim} is bound", lambda: self.get(*query)["status"]["phase"] == "Bound")
+        return self.get(*query)["spec"]["volumeName"]
 
     def content_of(self, name: str) -> dict[str, Any]:
         """Wait until a VolumeSnapshot is ready, and return its VolumeSnapshotContent."""
@@ -216,9 +226,9 @@ class LocalInstallation:
 
 
 @contextmanager
-def installed(directory: Path, bucket: Path, *, shared: bool = False) -> Iterator[LocalInstallation]:
+def installed(directory: Path, bucket: Path, *, shared: bool = False, disks: int = 3) -> Iterator[LocalInstallation]:
     """Provide an installation, then delete it with its disks and check that no process lacked a permission."""
     with ExitStack() as stack:
-        yield LocalInstallation(directory, bucket, stack, shared=shared)
+        yield LocalInstallation(directory, bucket, stack, shared=shared, disks=disks)
     lines = [line for log in directory.glob("*.out") for line in log.read_text().splitlines()]
     assert not [line for line in lines if "is forbidden: User" in line or "unknown field" in line][:5]

@@ -195,6 +195,19 @@ CurveSnapshotScheduleFailing:
   - curve_operator_failing_snapshot_schedules: 1
   quiet:
   - curve_operator_failing_snapshot_schedules: 0
+CurveReplicationLagging:
+  firing:
+  - {curve_replication_point_age_seconds: 0+60x240, curve_replication_interval_seconds: 60}
+  quiet:
+  - {curve_replication_point_age_seconds: 240 300 360 70x240, curve_replication_interval_seconds: 60}
+  - curve_replication_point_age_seconds{replication="hourly"}: 3600
+    curve_replication_interval_seconds{replication="hourly"}: 3600
+    curve_replication_interval_seconds{replication="other"}: 60
+CurveReplicationSuperseded:
+  firing:
+  - curve_replication_info{phase="Superseded"}: 1
+  quiet:
+  - curve_replication_info{phase="Replicating"}: 1
 CurveCertificateExpiring:
   firing:
   - curve_certificate_expiry_timestamp_seconds: 1200000

@@ -41,12 +41,18 @@ DECLARED_ONLY = {
     "curve_cluster_phase",
     "curve_mds_encrypted_volumes",
     "curve_node_certificate_expiry_timestamp_seconds",
+    "curve_replication_diverged_snapshots",
+    "curve_replication_info",
+    "curve_replication_interval_seconds",
+    "curve_replication_point_age_seconds",
+    "curve_replication_point_bytes",
+    "curve_replication_transferred_bytes_total",
     "curve_snapshotclone_files_total",
     "curve_snapshotclone_rest_requests_total",
     "curve_snapshotclone_stopped_tasks_total",
     "curve_volume_restored_ratio",
 }
-"""These have series only after a rare event, with a keyring, or on Kubernetes. The reference must list them."""
+"""These need a rare event, a keyring, a second site or Kubernetes to have series. The reference must list them."""
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from curve_storage.system.listener import MAX_CONNECTIONS
 from curve_storage.units import GiB
 from tests.support.dashboard import HOSTILE, Environment, two_tenants
 from tests.support.idle_connections import idle_connections, is_closed
+from tests.unit.diagnosis.states import replication_metrics, scrape
 
 FORM = "application/x-www-form-urlencoded"
 PUBLIC = {"/login", "/healthz", "/static"}
@@ -105,6 +106,14 @@ async def test_session_has_a_protected_cookie_and_ends(dashboard: Dashboard, end
 async def test_another_site_cannot_sign_the_user_in(dashboard: Dashboard) -> None:
     headers = {"Sec-Fetch-Site": "cross-site"}
     assert (await dashboard.request("", "POST", "/login", data={"token": "admin"}, headers=headers)).status == 403
+
+
+async def test_only_an_administrator_sees_the_age_of_a_replication(dashboard: Dashboard) -> None:
+    dashboard.state.scrapes.append(scrape("snapshotclone", 0, replication_metrics("Replicating", 420)))
+    await dashboard.refresh()
+    row = (await dashboard.get("admin", "/protection"))[1].partition("<td>orders</td>")[2].partition("</tr>")[0]
+    assert "Degraded" in row and ">7" in row
+    assert "orders" not in (await dashboard.get("tenant", "/protection"))[1]
 
 
 async def test_tenant_sees_nothing_of_others_on_any_route(dashboard: Dashboard) -> None:

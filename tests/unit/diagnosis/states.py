@@ -48,3 +48,12 @@ def cluster(
         ],
     }
     return assemble(ClusterState(time=time, **(defaults | fields)), scrapes, kubernetes)
+
+
+def replication_metrics(phase: str, age: int) -> str:
+    """Return the metrics of a replication with an interval of one minute."""
+    return (
+        f'curve_replication_info{{replication="orders",role="Primary",phase="{phase}"}} 1\n'
+        f'curve_replication_point_age_seconds{{replication="orders"}} {age}\n'
+        'curve_replication_interval_seconds{replication="orders"} 60\n'
+    )

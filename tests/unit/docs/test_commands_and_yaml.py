@@ -249,7 +249,7 @@ def chart_objects() -> dict[str, set[str]]:
 PROGRAMS_IN_PODS = {"curve", "curve-csi", "cat", "cp", "dd", "df", "mariadb", "patronictl", "psql", "python3", "sh"}
 VERBS = {
     "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
-    "apply", "edit", "explain", "patch", "replace", "rollout",
+    "apply", "edit", "explain", "patch", "replace", "rollout", "scale",
 }  # fmt: skip
 
 
@@ -257,6 +257,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="kubectl", exit_on_error=False)
     parser.add_argument("-n", "--namespace")
     parser.add_argument("-A", action="store_true")
+    parser.add_argument("--all", action="store_true")
     formats = ["wide", "yaml", "json", "jsonpath"]
     parser.add_argument("-o", "--output", type=lambda text: text.partition("=")[0], choices=formats)
     parser.add_argument("--dry-run", choices=["client", "server"])
@@ -267,6 +268,8 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
         parser.add_argument(flag, action="store_true")
     for option in (
         "--audience",
+        "--context",
+        "--replicas",
         "--from",
         "--for",
         "--timeout",

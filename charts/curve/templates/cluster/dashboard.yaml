@@ -35,6 +35,7 @@ subjects:
 
 {{- define "curve.cluster.dashboardRules" }}
 - {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
+- {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
 {{- end }}
 
 {{- /* What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this. */}}

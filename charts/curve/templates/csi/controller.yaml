@@ -60,6 +60,7 @@ spec:
         {{- range $kind, $name := $drivers }}
         - --recover={{ $kind }}={{ $name }}
         {{- end }}
+        - --replication-namespace={{ $.Release.Namespace }}
         - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
         - --node-loss-after={{ $.Values.csi.nodeLoss.enabled | ternary (int $.Values.csi.nodeLoss.afterSeconds) 0 }}
         - --http=0.0.0.0:{{ $.Values.csi.controller.httpPort }}

@@ -60,11 +60,11 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments/status]
   verbs: [patch]
-{{- if include "curve.csi.snapshots" . }}
-# A backup records the UID of its namespace.
+# A backup records the UID of its namespace, and a drill ends with its namespace.
 - apiGroups: [""]
   resources: [namespaces]
   verbs: [get]
+{{- if include "curve.csi.snapshots" . }}
 # The provisioner puts a finalizer on a VolumeSnapshot while it restores it.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
@@ -127,7 +127,7 @@ subjects:
   name: curve-csi-controller
   namespace: {{ .Release.Namespace }}
 ---
-# The sidecars need this for leader election and for publishing capacity.
+# The sidecars need this for leader election and for publishing capacity, and the driver for replications.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -138,6 +138,12 @@ rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [operator.curve.io]
+  resources: [curvereplications]
+  verbs: [list]
+- apiGroups: [operator.curve.io]
+  resources: [curvereplications/status]
+  verbs: [update]
 {{- if .Values.csi.csiDriver.storageCapacity }}
 - apiGroups: [storage.k8s.io]
   resources: [csistoragecapacities]

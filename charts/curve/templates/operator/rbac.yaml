@@ -181,7 +181,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curveclusters/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
+  resources: [curveclusters, curveclusters/status, curvefilesystems, curvefilesystems/status, curvereplications, curvesnapshotschedules]
   verbs: [get, list, watch]
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
@@ -219,7 +219,11 @@ metadata:
   labels: {{- include "curve.operator.labels" . | nindent 4 }}
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curvefilesystems, curvesnapshotschedules]
+  resources: [curveclusters, curvefilesystems, curvereplications, curvesnapshotschedules]
   verbs: [get, list, watch, create, update, patch, delete]
+# To promote, demote and drill.
+- apiGroups: [operator.curve.io]
+  resources: [curvereplications/status]
+  verbs: [get, patch]
 {{- end }}
 {{- end }}

@@ -11,6 +11,7 @@ from curve_storage.diagnosis.kube import Attachment, Claim, Kubernetes, Pod, Sto
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
 from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.telemetry.claims import NOT_PRIMARY
 from curve_storage.units import format_size
 
 _STARTUP_SECONDS: Final = 60
@@ -82,6 +83,8 @@ class _ClaimChecker:
     def _check_unbound(self, claim: Claim, pods: list[Pod]) -> _Problems:
         if storage_class := self._classes.get(claim.storage_class):
             yield from self._check_driver(storage_class.provisioner)
+            if NOT_PRIMARY in (message := self._find_event(claim, "ProvisioningFailed")):
+                yield "waiting_for_promotion", message
             yield from self._check_parameters(claim, storage_class)
             if storage_class.waits_for_consumer and not claim.selected_node and "pods" not in self._unknown:
                 if not pods:
@@ -143,7 +146,7 @@ class _ClaimChecker:
         is_exclusive = not any(mode.endswith("Many") for mode in claim.access_modes)
         for each in attachments:
             if each.node == pod.node and each.error:
-                yield "attach_failed", each.error
+                yield "waiting_for_promotion" if NOT_PRIMARY in each.error else "attach_failed", each.error
             elif each.node != pod.node and each.attached and is_exclusive:
                 code = "node_not_ready" if each.node in self._failed_nodes else "attached_elsewhere"
                 yield code, f"pod {pod.name} is on node {pod.node}, but the volume is attached to node {each.node}"

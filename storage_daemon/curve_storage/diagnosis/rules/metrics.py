@@ -11,6 +11,7 @@ from typing import Final
 from curve_storage.diagnosis.catalog import claim_finding, make_finding, threshold
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import changes, directory_path, measure_disks
+from curve_storage.diagnosis.replications import list_replications
 from curve_storage.diagnosis.report import Finding, format_latency
 from curve_storage.units import MiB
 
@@ -34,6 +35,7 @@ def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding
     yield from _check_stores(state, before)
     yield from _check_quotas(state)
     yield from _check_ages(state)
+    yield from _check_replications(state)
     yield from _check_memory(state)
     for scrape, _, blocks in state.select("curve_chunkserver_blocks_unrepairable_total"):
         if blocks:
@@ -153,6 +155,16 @@ def _check_memory(state: ClusterState) -> Iterator[Finding]:
                 f"the volume host on node {node} uses {used / MiB:.0f} MiB, and requests {requested / MiB:.0f} MiB"
             )
             yield make_finding("memory_request_low", f"node/{node}", evidence)
+
+
+def _check_replications(state: ClusterState) -> Iterator[Finding]:
+    for each in list_replications(state):
+        subject = f"replication/{each.name}"
+        if each.phase == "Superseded":
+            yield make_finding("replication_superseded", subject, f"the other site of {each.name} has been promoted")
+        elif each.is_lagging:
+            evidence = f"{each.name} is {each.phase}, and has had no new point for {each.age:.0f} seconds"
+            yield make_finding("replication_lagging", subject, evidence)
 
 
 def _check_ages(state: ClusterState) -> Iterator[Finding]:

@@ -253,6 +253,8 @@ class Runner:
             case decide.EndForce(preserve):
                 if preserve:
                     await local.preserve(local.points[preserve])
+                    # A client that sees the demotion end must see the diverged snapshots too.
+                    await local.observe()
                 preserved = preserve or local.record.settings.preserved
                 await local.save(local.record.with_settings(is_forced=False, preserved=preserved))
             case decide.Promote(point, term):

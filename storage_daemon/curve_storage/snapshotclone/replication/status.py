@@ -17,11 +17,14 @@ _Phase = tuple[pb.Phase.ValueType, str]
 def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replication:
     """Return the status of a replication, from what its runner has last observed."""
     local, record, peer, site = runner.local, runner.local.record, runner.peer, runner.describe_site()
-    own, last = site.state, record.last_point
+    own, last, settings = site.state, record.last_point, record.settings
     phase, message = _find_phase(runner, site)
     is_releasing = site.is_held and site.desired_role == "primary"
     status = pb.Replication(
         name=local.name,
+        standby=pb.StandbySpec(
+            pool=settings.pool, directory=settings.directory, owner=settings.owner, labels=settings.labels
+        ),
         role=pb.ROLE_STANDBY if is_releasing else _ROLES[own.role],
         desired_role=_ROLES[site.desired_role],
         phase=phase,

@@ -30,6 +30,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
+from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
@@ -354,7 +355,7 @@ class LocalVolumes:
             path=path,
             size=offered.size,
             owner=settings.owner,
-            pool=settings.pool or (offered.pool if has_pool else ""),
+            pool=settings.pool or (offered.pool if has_pool and not is_local_pool(offered.pool) else ""),
             labels=sector_size.with_label(settings.labels, offered.sector_size),
             encrypted=offered.encrypted,
             create_parents=True,

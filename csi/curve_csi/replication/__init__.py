@@ -1,0 +1,11 @@
+"""Connect PVCs to the replications of the snapshotclone service, as the CurveReplications in Curve's namespace ask.
+
+A PVC at the standby stays Pending, because `guard` refuses to provision it. After the promotion, the same CreateVolume
+call returns the replicated volume, or restores a backup of a shared one. The provisioner thus writes each
+PersistentVolume to fit its PVC, and there is no race between static and dynamic binding. `guard` reads only the
+resources' status, so other PVCs do not depend on the snapshotclone service.
+
+`claims` and `requests` decide without I/O. `reconcile` observes and acts, `drills` makes and removes the clones of
+drills, and `controller` runs them in the elected process. There is no finalizer: the controller deletes a replication
+when it finds that its resource is gone.
+"""

@@ -1,0 +1,302 @@
+"""Decide which data belongs to which PVC of a replication. This performs no I/O.
+
+docs/reference/conditions.md describes the states of a PVC.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from curve_csi.snapshots.claims import labels_of
+from curve_kube.client import Manifest
+from curve_kube.replication import AWAITS_REPLICA, ClaimState, ClaimStatus, SharedSource, SiteStatus
+from curve_storage.errors import Corruption, FailedPrecondition
+from curve_storage.pool_names import is_local_pool
+from curve_storage.telemetry.claims import MANIFEST_LABEL, NOT_PRIMARY
+
+_CLAIMS = TypeAdapter(list[ClaimStatus])
+_OPT_OUT = f"annotate it with {AWAITS_REPLICA}=false"
+
+
+@dataclass(frozen=True)
+class Replica:
+    """A block volume of the replication at this site. `manifest` is as in `ClaimStatus`."""
+
+    csi_id: str
+    manifest: str = ""
+    pool: str = ""
+    encrypted: bool = False
+    persistent_volume: Manifest | None = None
+
+
+@dataclass(frozen=True)
+class Observed:
+    """What one site has. All mappings but `drivers` and `classes` are by the name of the PVC.
+
+    Attributes:
+        drivers: The name of the driver of each kind, "block" and "fs".
+        claims: All PVCs of the namespace.
+        sources: `spec.csi` of the PersistentVolumes of the bound PVCs that concern the replication.
+        shared: The shared PVCs as the primary has last described them.
+        local_pools: The names by which StorageClasses select local pools.
+    """
+
+    cluster: str
+    drivers: Mapping[str, str]
+    claims: Mapping[str, Manifest] = field(default_factory=dict)
+    sources: Mapping[str, Manifest] = field(default_factory=dict)
+    replicas: Mapping[str, Replica] = field(default_factory=dict)
+    shared: Mapping[str, ClaimStatus] = field(default_factory=dict)
+    classes: Mapping[str, Manifest] = field(default_factory=dict)
+    local_pools: Collection[str] = ()
+
+    def find_directory(self, name: str) -> str:
+        """Return FILESYSTEM/DIRECTORY of a PVC that is bound to a shared volume that can be backed up, or else ""."""
+        source = self.sources.get(name)
+        path = source["volumeHandle"].partition("/")[2] if source and source["driver"] == self.drivers.get("fs") else ""
+        return path if path.count("/") == 1 else ""
+
+    def find_block_volume(self, name: str) -> str:
+        """Return the CSI ID of the block volume of this cluster to which a PVC is bound, or else ""."""
+        handle: str = self.sources.get(name, {}).get("volumeHandle", "")
+        return handle if handle.startswith(f"1.{self.cluster}.") else ""
+
+
+def status_of(resource: Manifest) -> SiteStatus:
+    return SiteStatus.model_validate(resource.get("status") or {})
+
+
+def is_claim_name(text: str) -> bool:
+    return bool(re.fullmatch("[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", text))
+
+
+def is_selected(spec: Mapping[str, Any], claim: Manifest) -> bool:
+    """Return whether the spec of a CurveReplication selects a PVC. It never selects a pod's ephemeral volume."""
+    metadata, selector = claim["metadata"], spec["claims"].get("selector") or {}
+    labels = metadata.get("labels") or {}
+
+    def holds(term: Mapping[str, Any]) -> bool:
+        is_present = term["key"] in labels and (not term.get("values") or labels[term["key"]] in term["values"])
+        return is_present == (term["operator"] in ("In", "Exists"))
+
+    is_ephemeral = any(each["kind"] == "Pod" and each.get("controller") for each in metadata.get("ownerReferences", ()))
+    return bool(
+        metadata["namespace"] == spec["claims"]["namespace"]
+        and not is_ephemeral
+        and selector.get("matchLabels", {}).items() <= labels.items()
+        and all(map(holds, selector.get("matchExpressions", ())))
+    )
+
+
+def is_exempt(claim: Manifest) -> bool:
+    """Return whether a person has decided that a PVC does not need replicated data."""
+    return bool(claim["metadata"].get("annotations", {}).get(AWAITS_REPLICA) == "false")
+
+
+def _has_waited(claim: Manifest) -> bool:
+    return bool(claim["metadata"].get("annotations", {}).get(AWAITS_REPLICA) == claim["metadata"]["uid"])
+
+
+def bound_volume(claim: Manifest | None) -> str:
+    """Return the name of the PersistentVolume to which a PVC is or was bound, or ""."""
+    return str(claim["spec"]["volumeName"]) if claim and claim["status"].get("phase") in ("Bound", "Lost") else ""
+
+
+def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[ClaimStatus, bool] | None:
+    """Return the data that a new PVC gets and whether it is for a drill, or None if it gets an ordinary volume.
+
+    Raises:
+        FailedPrecondition: The PVC must wait.
+    """
+    if is_exempt(claim):
+        return None
+    namespace, name = claim["metadata"]["namespace"], claim["metadata"]["name"]
+    for resource in resources:
+        spec, status, replication = resource["spec"], status_of(resource), resource["metadata"]["name"]
+        drill = next((each for each in status.drills if each.namespace == namespace), None)
+        if drill is None and spec["claims"]["namespace"] != namespace:
+            continue
+        entry = next((each for each in (drill.claims if drill else status.claims) if each.name == name), None)
+        is_serving = status.is_serving if status.role else spec["initialRole"] == "Primary"
+        if not drill and not is_serving and (entry or is_selected(spec, claim)):
+            raise FailedPrecondition(
+                f"the PVC waits for its replicated data, because {NOT_PRIMARY} {replication}",
+                todo=f"It is bound after `kubectl curve replication promote {replication}`",
+            )
+        if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
+            return entry, drill is not None
+        if entry and entry.state not in ("Bound", "Unsupported", "Missing"):
+            raise FailedPrecondition(f"the PVC cannot get its data from {replication}: {entry.message}")
+    if _has_waited(claim):
+        raise FailedPrecondition(
+            "the PVC has waited for replicated data, but no CurveReplication has any for it",
+            todo=f"Restore it from a backup. For an empty volume, {_OPT_OUT}",
+        )
+    return None
+
+
+def find_standby_of(resources: Sequence[Manifest], csi_id: str) -> str:
+    """Return the name of the replication that needs a block volume to stay as it is, or ""."""
+    for resource in resources:
+        status = status_of(resource)
+        if not status.is_serving and any(each.volume == csi_id for each in status.claims if each.volume):
+            return str(resource["metadata"]["name"])
+    return ""
+
+
+def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str]) -> str:
+    """Return the description of the group, from which the other site learns of the shared PVCs."""
+    described = []
+    for each in claims:
+        if each.shared:
+            # Nobody can have changed the files of a PVC that has not been restored yet.
+            final = final_backups.get(each.name, "") if each.state == "Bound" else each.backup or each.shared.final
+            source = each.shared.model_copy(update={"final": final})
+            described.append(ClaimStatus(name=each.name, manifest=each.manifest, shared=source))
+    return _CLAIMS.dump_json(described, exclude_defaults=True).decode()
+
+
+def decode_shared(description: str, before: SiteStatus) -> dict[str, ClaimStatus]:
+    """Return the shared PVCs in the untrusted description of a group. Raises Corruption."""
+    try:
+        # The service has no description for a while after a loss of its etcd.
+        found = _CLAIMS.validate_json(description) if description else before.claims
+    except ValidationError as error:
+        raise Corruption(
+            "the other site's list of shared PVCs is invalid", todo="Check who can write to the bucket"
+        ) from error
+    return {c.name: ClaimStatus(name=c.name, manifest=c.manifest, shared=c.shared) for c in found if c.shared}
+
+
+def check_class(name: str, kind: str, observed: Observed, *, may_be_local: bool = False) -> str:
+    """Return why a StorageClass cannot hold replicated data of the driver kind `kind`, or ""."""
+    found = observed.classes.get(name)
+    if found is None or found["provisioner"] != observed.drivers.get(kind):
+        return f"this Curve cluster has no StorageClass {name!r} for {'shared' if kind == 'fs' else 'block'} volumes"
+    if not may_be_local and found.get("parameters", {}).get("pool") in observed.local_pools:
+        return f"the StorageClass {name} has local volumes, but a standby needs a class of a replicated pool"
+    return ""
+
+
+def check_volume_mode(claim: Manifest, manifest: str) -> str:
+    """Return a message if a PVC has another volume mode than its source, whose raw data a node might format."""
+    mode = claim["spec"].get("volumeMode", "Filesystem")
+    return (
+        f"its volumeMode is {mode}, unlike at the primary"
+        if manifest and f'"volumeMode":"{mode}"' not in manifest
+        else ""
+    )
+
+
+def assess_claims(
+    spec: Mapping[str, Any], observed: Observed, before: SiteStatus, *, is_primary: bool
+) -> list[ClaimStatus]:
+    """Return the state of each PVC that the replication has or selects, in order of name and without backups."""
+    selected = {name for name, claim in observed.claims.items() if is_selected(spec, claim)}
+    earlier = {each.name: each for each in before.claims}
+    # Only a PVC that is deleted while this site serves it takes its data out of the replication.
+    is_serving = is_primary and (before.is_serving or not before.role)
+    found = []
+    for name in sorted({*selected, *observed.replicas, *observed.shared}):
+        entry = observed.shared.get(name, ClaimStatus(name=name))
+        if replica := observed.replicas.get(name):
+            entry = ClaimStatus(name=name, volume=replica.csi_id, manifest=replica.manifest)
+        entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
+        last = earlier.get(name)
+        # A promotion that bypassed the resource must not make the wrong volume the source.
+        was_conflict = last is not None and (last.state, last.bound_to) == ("Conflict", entry.bound_to)
+        if not entry.bound_to:
+            found.append(_assess_unbound(entry, observed, last, is_serving=is_serving))
+        elif not is_primary or was_conflict:
+            found.append(_assess_bound_at_standby(entry, observed))
+        elif name in selected:
+            found.append(_assess_bound_at_primary(entry, observed, last))
+    return [each for each in found if each]
+
+
+def _with_state(entry: ClaimStatus, state: ClaimState, message: str = "") -> ClaimStatus:
+    return entry.model_copy(update={"state": state, "message": message})
+
+
+def _is_source(entry: ClaimStatus, observed: Observed) -> bool:
+    """Return whether a shared PVC is bound to the very volume that the primary has last described."""
+    source, path = entry.shared, observed.find_directory(entry.name)
+    return source is not None and (source.cluster, source.path) == (observed.cluster, path)
+
+
+def _assess_unbound(
+    entry: ClaimStatus, observed: Observed, last: ClaimStatus | None, *, is_serving: bool
+) -> ClaimStatus | None:
+    claim, replica = observed.claims.get(entry.name), observed.replicas.get(entry.name)
+    if replica is None and entry.shared is None:
+        if claim is None or is_exempt(claim) or (is_serving and not _has_waited(claim)):
+            return None
+        return _with_state(entry, "Missing", f"no data has arrived for it. For an empty volume, {_OPT_OUT}")
+    if replica and (volume := replica.persistent_volume):
+        if not is_serving:
+            return _with_state(entry, "Releasing", f"its PersistentVolume {volume['metadata']['name']} still exists")
+        # Otherwise the provisioner has just created the PersistentVolume, and the PVC is about to be bound.
+        if volume["status"].get("phase") in ("Released", "Failed") or (last and last.state == "Bound"):
+            return None
+    is_own = entry.shared is not None and entry.shared.cluster == observed.cluster and not entry.shared.final
+    if is_own and is_serving and (last is None or last.state == "Bound"):
+        return None
+    if claim and (problem := _check_pending(claim, entry, replica, observed)):
+        return _with_state(entry, "Conflict", f"{problem}. Correct that, and create the PVC again")
+    return entry
+
+
+def _check_pending(claim: Manifest, entry: ClaimStatus, replica: Replica | None, observed: Observed) -> str:
+    name = claim["spec"].get("storageClassName", "")
+    is_local = replica is not None and is_local_pool(replica.pool)
+    if problem := check_class(name, "block" if replica else "fs", observed, may_be_local=is_local):
+        return problem
+    if replica and not replica.encrypted and observed.classes[name].get("parameters", {}).get("encrypted") == "true":
+        return f"the StorageClass {name} requires encryption, but the primary's volume is not encrypted"
+    is_binding = "pv.kubernetes.io/bind-completed" in claim["metadata"].get("annotations", {})
+    if not is_binding and (claim["spec"].get("volumeName") or claim["spec"].get("selector")):
+        return "it asks for an existing PersistentVolume"
+    return check_volume_mode(claim, entry.manifest)
+
+
+def _assess_bound_at_standby(entry: ClaimStatus, observed: Observed) -> ClaimStatus | None:
+    claim = observed.claims[entry.name]
+    if "deletionTimestamp" in claim["metadata"] and entry.volume == observed.find_block_volume(entry.name) != "":
+        return _with_state(entry, "Releasing", "it is being deleted. Delete the pods that use it")
+    if entry.volume and entry.volume == observed.find_block_volume(entry.name):
+        return _with_state(entry, "Bound")
+    if _is_source(entry, observed):
+        return _with_state(entry, "Bound", "what is written to it is not replicated. Repeat the demotion to delete it")
+    if entry.volume or entry.shared:
+        problem = f"it is bound to {entry.bound_to}, which does not have the primary's data"
+        return _with_state(entry, "Conflict", f"{problem}. Save what you need from it, and delete the PVC and its pods")
+    if is_exempt(claim):
+        return None
+    problem = f"it is bound to {entry.bound_to}, but the primary has sent no such PVC"
+    return _with_state(entry, "Conflict", f"{problem}. Delete it or, to keep it, {_OPT_OUT}")
+
+
+def _assess_bound_at_primary(entry: ClaimStatus, observed: Observed, last: ClaimStatus | None) -> ClaimStatus | None:
+    claim = observed.claims[entry.name]
+    portable = json.loads(labels_of(claim)[MANIFEST_LABEL])
+    portable["size"] = claim["spec"]["resources"]["requests"]["storage"]
+    manifest = json.dumps(portable, separators=(",", ":"))
+    bound = ClaimStatus(name=entry.name, state="Bound", bound_to=entry.bound_to, manifest=manifest)
+    if volume := observed.find_block_volume(entry.name):
+        return bound.model_copy(update={"volume": volume})
+    if path := observed.find_directory(entry.name):
+        origin = last.backup if last and last.state == "Reserved" and not is_exempt(claim) else ""
+        if entry.shared and _is_source(entry, observed):
+            origin = entry.shared.origin
+        return bound.model_copy(update={"shared": SharedSource(cluster=observed.cluster, path=path, origin=origin)})
+    if is_exempt(claim):
+        return None
+    if entry.volume or entry.shared:
+        return _assess_bound_at_standby(entry, observed)
+    return _with_state(bound, "Unsupported", f"this cluster cannot replicate its volume. To leave it out, {_OPT_OUT}")

@@ -1,0 +1,144 @@
+"""Reconcile the CurveReplications of one namespace, in whichever replica of the CSI controller is elected."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Mapping
+from dataclasses import dataclass
+
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
+from curve_csi.replication import claims, resources
+from curve_csi.replication.drills import Drills
+from curve_csi.replication.reconcile import Reconciler
+from curve_csi.spec.labels import CREATOR_LABEL
+from curve_kube.client import Manifest, RestClient
+from curve_kube.leader_election import LeaderElector
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError, NoBackupStore
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.telemetry import logs
+
+LEASE = "curve-replications"
+_POLL_SECONDS = 1.0
+"""The time between two lists of the resources while a request is running."""
+_IDLE_POLL_SECONDS = 3.0
+_RECONCILE_SECONDS = 10.0
+_WATCHED_SECONDS = 60.0
+_SWEEP_SECONDS = 300.0
+
+log = logs.get("curve_csi.replication")
+
+
+class _Leases:
+    """The `LeaseApi` of the Leases in one namespace."""
+
+    def __init__(self, api: RestClient, namespace: str) -> None:
+        self._api = api
+        self._path = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
+
+    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None:
+        return await self._api.get(f"{self._path}/{name}")
+
+    async def create(self, manifest: Manifest) -> Manifest:
+        return await self._api.create(self._path, manifest)
+
+    async def replace(self, manifest: Manifest) -> Manifest:
+        return await self._api.call("PUT", f"{self._path}/{manifest['metadata']['name']}", manifest)
+
+
+@dataclass
+class _Worker:
+    """The reconciler of one resource. `due` is on the monotonic clock."""
+
+    reconciler: Reconciler
+    due: float = 0.0
+
+
+class ReplicationController:
+    """Polls the resources. `drivers` maps each driver kind ("block" or "fs") to the driver's name."""
+
+    def __init__(self, api: RestClient, cluster: Cluster, namespace: str, drivers: Mapping[str, str]) -> None:
+        self._api = api
+        self._backend = BlockBackend(cluster.mds, drivers["block"], cluster.config.tls)
+        self._clock = cluster.clock
+        self._namespace = namespace
+        self._drivers = drivers
+        self._workers: dict[str, _Worker] = {}
+        self._is_busy = False
+        self._next_sweep = 0.0
+        self._owners: set[str] = set()
+
+    async def run(self) -> None:
+        """Take part in the election, and reconcile while this process is the leader, until cancelled."""
+        leases, identity = _Leases(self._api, self._namespace), f"{os.uname().nodename}-{os.getpid()}"
+        elector = LeaderElector(leases, self._clock, name=LEASE, namespace=self._namespace, identity=identity)
+        while True:
+            await elector.acquire()
+            work = asyncio.create_task(self._lead())
+            try:
+                await elector.keep_renewing(lambda: None)
+            finally:
+                work.cancel()
+                await asyncio.wait([work])
+                await elector.release()
+
+    async def _lead(self) -> None:
+        while True:
+            is_healthy = await _attempt(self._reconcile_all())
+            pause = _POLL_SECONDS if self._is_busy else _IDLE_POLL_SECONDS
+            await asyncio.sleep(pause if is_healthy else _RECONCILE_SECONDS)
+
+    async def _reconcile_all(self) -> None:
+        found = await self._api.items(resources.replications_path(self._namespace))
+        statuses = {each["metadata"]["uid"]: claims.status_of(each) for each in found}
+        running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
+        now, self._is_busy = self._clock.monotonic(), bool(running)
+        # The sweep runs between rounds, so that no clone can be newer than the status that it sees.
+        owners = {*statuses, *(drill.uid for each in statuses.values() for drill in each.drills)}
+        if now >= self._next_sweep or self._owners - owners:
+            self._next_sweep = now + (_SWEEP_SECONDS if await _attempt(self._sweep(found)) else 6 * _RECONCILE_SECONDS)
+        self._owners = owners
+        self._workers = {
+            uid: self._workers.get(uid) or _Worker(Reconciler(self._api, self._backend, self._drivers, self._clock))
+            for uid in statuses
+        }
+        namespaces, rounds = {each["spec"]["claims"]["namespace"] for each in found}, []
+        for resource, (uid, worker) in zip(found, self._workers.items(), strict=True):
+            is_edited = resource["metadata"]["generation"] != statuses[uid].observed_generation
+            # After a request, the command waits to see the PVCs bound.
+            request = statuses[uid].request
+            is_watched = request is not None and 0 <= self._clock.wall() - request.started < _WATCHED_SECONDS
+            if uid in running or is_edited or is_watched or now >= worker.due:
+                worker.due = now + _RECONCILE_SECONDS
+                rounds.append(_attempt(worker.reconciler.reconcile(resource, namespaces)))
+        await asyncio.gather(*rounds)
+
+    async def _sweep(self, found: list[Manifest]) -> None:
+        """Delete the clones of ended drills, and the replications that this driver has made for deleted resources."""
+        await Drills(self._api, self._backend).sweep(found)
+        rpc, names = self._backend.backups.replications, {each["metadata"]["name"] for each in found}
+        if not (await self._backend.client.backup_locator.Locate(mds.Empty(), timeout=MDS_TIMEOUT)).addresses:
+            return
+        try:
+            listed = (await rpc.List(mds.Empty())).replications
+        except NoBackupStore:
+            return
+        for each in listed:
+            if each.name not in names and each.standby.labels.get(CREATOR_LABEL) == self._backend.driver:
+                await rpc.Delete(pb.ReplicationRef(name=each.name))
+                log.info("deleting a replication whose resource is gone; its volumes stay", replication=each.name)
+
+
+async def _attempt(work: Awaitable[None]) -> bool:
+    """Return whether `work` succeeded. No failure may stop the other replications."""
+    try:
+        await work
+    except CurveError as error:
+        log.warning("failed to reconcile replications; retrying", reason=str(error))
+    except Exception:
+        log.exception("failed to reconcile replications; retrying")
+    else:
+        return True
+    return False

@@ -1,0 +1,110 @@
+"""Clone a point for the PVCs of another namespace, and remove what a deleted namespace leaves.
+
+A clone waits in `DIRECTORY` until its PVC takes it over. From then on, it is deleted with that PVC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from curve_csi.block import volume_id
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
+from curve_csi.replication import claims, resources
+from curve_kube.client import Manifest, RestClient, path_segment
+from curve_kube.replication import ClaimStatus, Drill
+from curve_storage.errors import FailedPrecondition, FullCopyRequired, NotFound
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.proto import snapshots_pb2
+from curve_storage.units import format_time
+
+DIRECTORY = "/csi-drills"
+DRILL_LABEL = "csi.drill"
+
+
+class Drills:
+    """Starts, follows and cleans up drills. Every method can be repeated."""
+
+    def __init__(self, api: RestClient, backend: BlockBackend) -> None:
+        self._api = api
+        self._backend = backend
+
+    async def _find_namespace(self, name: str) -> Manifest | None:
+        return await self._api.get(f"/api/v1/namespaces/{path_segment(name)}")
+
+    async def start(self, namespace: str, site: pb.Replication, entries: Sequence[ClaimStatus]) -> Drill:
+        """Clone the newest point.
+
+        Raises:
+            FailedPrecondition: The namespace is not usable, or the clones do not fit.
+            NotFound: The point has just been replaced.
+        """
+        found = await self._find_namespace(namespace)
+        if found is None or "deletionTimestamp" in found["metadata"]:
+            raise FailedPrecondition(f"the namespace {namespace} is missing or being deleted", todo="Choose another")
+        wanted = {each.name: each for each in entries if each.volume or each.shared}
+        for claim in await self._api.items(resources.claims_path(namespace), only_metadata=True):
+            if (name := claim["metadata"]["name"]) in wanted:
+                raise FailedPrecondition(f"the PVC {namespace}/{name} exists already", todo="Use a new namespace")
+        uid, volumes, copies = found["metadata"]["uid"], {each.key: each for each in site.volumes}, []
+        for name, each in wanted.items():
+            clone = await self._clone(uid, volumes[name]) if each.volume else ""
+            message = "" if clone or each.backup else "it had no backup when the drill began"
+            change = {"state": "Reserved", "message": message, "bound_to": "", "volume": clone}
+            copies.append(each.model_copy(update=change))
+        return Drill(namespace=namespace, uid=uid, time=format_time(site.last_point.taken_ms), claims=copies)
+
+    async def _clone(self, uid: str, volume: pb.ReplicatedVolume) -> str:
+        # The number 0 would clone the present contents, which may be between two points.
+        if not volume.sn:
+            raise NotFound(f"the newest point has no snapshot of {volume.key}")
+        name = f"{uid}-{volume.volume_id}-{volume.sn}"
+        target = self._backend.describe_new(name, 0, pool="", owner="csi", labels={}, encrypted=volume.encrypted)
+        target.path = f"{DIRECTORY}/{name}"
+        source = snapshots_pb2.SnapshotRef(volume=mds.VolumeRef(id=volume.volume_id), sn=volume.sn)
+        request = snapshots_pb2.CloneRequest(source=source, target=target)
+        try:
+            reply = await self._backend.client.snapshots.Clone(request, timeout=MDS_TIMEOUT)
+        except FullCopyRequired as error:
+            raise FailedPrecondition(
+                f"cannot clone {volume.key}: {error.what}", todo="End other drills, or add disks"
+            ) from error
+        return str(await self._backend.id_of(reply.volume))
+
+    async def follow(self, drill: Drill) -> Drill | None:
+        """Return a drill with the present state of its PVCs, or None if its namespace is gone."""
+        found = await self._find_namespace(drill.namespace)
+        if found is None or found["metadata"]["uid"] != drill.uid:
+            return None
+        return drill.model_copy(update={"claims": [await self._follow_claim(drill, each) for each in drill.claims]})
+
+    async def _follow_claim(self, drill: Drill, entry: ClaimStatus) -> ClaimStatus:
+        if entry.state == "Bound":
+            return entry
+        claim = await self._api.get(f"{resources.claims_path(drill.namespace)}/{entry.name}")
+        if not claim or not (name := claims.bound_volume(claim)):
+            return entry
+        volume = await self._api.read(resources.volume_path(name))
+        # Only a volume that this cluster has provisioned for this PVC is a copy that nobody needs afterwards.
+        handle = volume["spec"].get("csi", {}).get("volumeHandle", "")
+        is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim["metadata"]["uid"])
+        if claims.is_exempt(claim) or not (handle == entry.volume if entry.volume else is_restored):
+            return entry.model_copy(update={"message": f"it is bound to {name}, which does not have the drill's data"})
+        await self._api.patch(
+            resources.volume_path(name), volume, {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
+        )
+        return entry.model_copy(update={"state": "Bound", "bound_to": name, "message": ""})
+
+    async def sweep(self, replications: Sequence[Manifest]) -> None:
+        """Delete the waiting clones that none of these resources needs."""
+        statuses = [claims.status_of(each) for each in replications]
+        if any(each.request and each.request.action == "Drill" and each.request.is_running for each in statuses):
+            return
+        entries = [each for status in statuses for drill in status.drills for each in drill.claims]
+        needed = {volume_id.parse(each.volume).number for each in entries if each.volume}
+        with suppress(NotFound):
+            request = mds.ListDirectoryRequest(path=DIRECTORY)
+            for volume in (await self._backend.client.namespace.ListDirectory(request, timeout=MDS_TIMEOUT)).entries:
+                if volume.id not in needed:
+                    await self._backend.delete(volume, purge=True)

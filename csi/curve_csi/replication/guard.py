@@ -1,0 +1,191 @@
+"""Wrap a driver's controller service, so that PVCs get their replicated data and cannot harm a standby's volumes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from curve_csi.block import capabilities, io_limits, parameters, volume_id
+from curve_csi.block.backend import MDS_TIMEOUT, NAME_LABEL, BlockBackend
+from curve_csi.fs import volume_id as fs_id
+from curve_csi.fs.backend import FilesystemBackend
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.replication import claims, resources
+from curve_csi.replication.drills import DRILL_LABEL
+from curve_csi.server.locks import OperationLocks
+from curve_csi.snapshots.handles import BACKUP_BY_UUID
+from curve_csi.spec import capacity, topology
+from curve_csi.spec.labels import CREATOR_LABEL, claim_labels
+from curve_kube.client import Manifest, RestClient, path_segment
+from curve_kube.replication import ClaimStatus
+from curve_storage import sector_size
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
+from curve_storage.fs.admin import quotas
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.telemetry.claims import NOT_PRIMARY, claim_of
+
+
+class Guard:
+    """Acts as the controller service `inner`. If it cannot read the CurveReplications, it creates no volume."""
+
+    def __init__(self, inner: Any, api: RestClient, namespace: str, cluster: Cluster, driver: str) -> None:
+        self._inner = inner
+        self._api = api
+        self._namespace = namespace
+        self._cluster = cluster
+        self._backend = BlockBackend(cluster.mds, driver, cluster.config.tls)
+        self._locks = OperationLocks()
+
+    def __getattr__(self, method: str) -> Any:
+        return getattr(self._inner, method)
+
+    async def _list_replications(self) -> list[Manifest]:
+        try:
+            return await self._api.items(resources.replications_path(self._namespace))
+        # The CRD is not installed.
+        except NotFound:
+            return []
+
+    async def _read_claim(self, request: csi.CreateVolumeRequest) -> Manifest | None:
+        """Return the PVC of a request. The provisioner also repeats those of deleted PVCs, to delete the result."""
+        namespace, name, _ = claim_of(claim_labels(request.parameters))
+        claim = await self._api.get(f"{resources.claims_path(namespace)}/{path_segment(name)}") if name else None
+        # The request's name ends with the UID, which the provisioner can be told to shorten.
+        return claim if claim and request.name.rpartition("-")[2] in claim["metadata"]["uid"].replace("-", "") else None
+
+    async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
+        response: csi.CreateVolumeResponse
+        if claim := await self._read_claim(request):
+            try:
+                source = claims.choose_source(await self._list_replications(), claim)
+            except FailedPrecondition:
+                await resources.mark_waiting(self._api, claim)
+                raise
+            if source:
+                entry, is_drill = source
+                if problem := claims.check_volume_mode(claim, entry.manifest):
+                    raise _refusal(problem)
+                response = csi.CreateVolumeResponse(volume=await self._provide(request, entry, is_drill=is_drill))
+                # The replicated data replaces a PVC's dataSource. Without this, the provisioner would delete it.
+                if request.HasField("volume_content_source"):
+                    response.volume.content_source.CopyFrom(request.volume_content_source)
+                return response
+        response = await self._inner.CreateVolume(request, context)
+        return response
+
+    async def _provide(self, request: csi.CreateVolumeRequest, entry: ClaimStatus, *, is_drill: bool) -> csi.Volume:
+        """Return a volume with the data of `entry`."""
+        raise NotImplementedError
+
+
+def _refusal(cause: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"the PVC cannot get its replicated data: {cause}", todo="See `kubectl curve replication status`"
+    )
+
+
+class BlockGuard(Guard):
+    """Hands replicated volumes and the clones of drills to their PVCs."""
+
+    async def _provide(self, request: csi.CreateVolumeRequest, entry: ClaimStatus, *, is_drill: bool) -> csi.Volume:
+        if not entry.volume:
+            raise _refusal("it needs a StorageClass for shared volumes")
+        capabilities.check(request.volume_capabilities)
+        wanted = parameters.parse(request.parameters)
+        with self._locks.hold(entry.volume, "CreateVolume"):
+            volume = await self._backend.get(entry.volume)
+            if wanted.encrypted and not volume.encrypted:
+                raise _refusal("its StorageClass requires encryption, but the primary's volume is not encrypted")
+            other = await resources.find_persistent_volume(self._api, entry.volume, volume.labels)
+            if other and other["metadata"]["name"] != request.name:
+                raise _refusal(f"the volume still has the PersistentVolume {other['metadata']['name']}")
+            await self._adopt(request, wanted, volume, is_drill=is_drill)
+        reply = await self._inner.ControllerGetVolume(csi.ControllerGetVolumeRequest(volume_id=entry.volume), None)
+        result: csi.Volume = reply.volume
+        result.volume_context.update({**wanted.context(), parameters.COPIED: "true"})
+        if volume.encrypted:
+            result.volume_context[parameters.ENCRYPTED] = "true"
+        if wanted.accessibility == "zone" and not result.accessible_topology:
+            requirements = request.accessibility_requirements
+            named = [each.segments for each in (*requirements.requisite, *requirements.preferred)]
+            result.accessible_topology.extend(csi.Topology(segments=zone) for zone in topology.zones(named))
+        return result
+
+    async def _adopt(
+        self, request: csi.CreateVolumeRequest, wanted: parameters.Parameters, volume: mds.Volume, *, is_drill: bool
+    ) -> None:
+        """Give a volume the size, labels, limits and path of one that was created for the request."""
+        namespace, reference = self._cluster.mds.namespace, mds.VolumeRef(id=volume.id)
+        if volume.size < (size := capacity.choose_size(request.capacity_range)):
+            await self._backend.extend(volume, size)
+        labels = {
+            NAME_LABEL: request.name,
+            CREATOR_LABEL: self._backend.driver,
+            parameters.PURGE_LABEL: "purge" if is_drill else wanted.on_delete,
+            **claim_labels(request.parameters),
+            **sector_size.inherit(wanted.labels, volume.labels),
+        }
+        limits = io_limits.parse_mutable(request.mutable_parameters).applied_to(
+            wanted.limits.applied_to(mds.Throttle())
+        )
+        update = mds.UpdateVolumeRequest(volume=reference, labels=labels, throttle=limits)
+        await namespace.UpdateVolume(update, timeout=MDS_TIMEOUT)
+        with suppress(AlreadyExists):
+            directory = mds.CreateDirectoryRequest(path=volume_id.DIRECTORY, owner=wanted.owner)
+            await namespace.CreateDirectory(directory, timeout=MDS_TIMEOUT)
+        rename = mds.RenameVolumeRequest(volume=reference, target_path=volume_id.path_for(request.name))
+        await namespace.RenameVolume(rename, timeout=MDS_TIMEOUT)
+
+    async def _find_standby(self, csi_id: str) -> str:
+        return claims.find_standby_of(await self._list_replications(), csi_id)
+
+    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
+        # The PersistentVolume goes away, and the volume waits for the next PVC of that name.
+        if await self._find_standby(request.volume_id):
+            return csi.DeleteVolumeResponse()
+        return await self._inner.DeleteVolume(request, context)
+
+    async def ControllerExpandVolume(self, request: csi.ControllerExpandVolumeRequest, context: Any) -> Any:
+        name = await self._find_standby(request.volume_id)
+        if name and (await self._backend.get(request.volume_id)).size < request.capacity_range.required_bytes:
+            raise Unavailable(
+                f"cannot expand the volume yet: {NOT_PRIMARY} {name}",
+                todo="Expand the PVC at the primary",
+            )
+        return await self._inner.ControllerExpandVolume(request, context)
+
+    async def ControllerPublishVolume(self, request: csi.ControllerPublishVolumeRequest, context: Any) -> Any:
+        try:
+            return await self._inner.ControllerPublishVolume(request, context)
+        except FailedPrecondition as error:
+            if name := await self._find_standby(request.volume_id):
+                raise FailedPrecondition(
+                    f"cannot attach the volume: {NOT_PRIMARY} {name}",
+                    todo=f"The pod starts after `kubectl curve replication promote {name}`",
+                ) from error
+            raise
+
+
+class SharedGuard(Guard):
+    """Restores the shared PVCs of replications and drills from their backups."""
+
+    async def _provide(self, request: csi.CreateVolumeRequest, entry: ClaimStatus, *, is_drill: bool) -> csi.Volume:
+        if not entry.shared:
+            raise _refusal("it needs a StorageClass for block volumes")
+        restore = csi.CreateVolumeRequest()
+        restore.CopyFrom(request)
+        restore.volume_content_source.snapshot.snapshot_id = BACKUP_BY_UUID + entry.backup
+        result: csi.Volume = (await self._inner.CreateVolume(restore, None)).volume
+        if is_drill:
+            await FilesystemBackend(self._cluster).set_labels(fs_id.parse(result.volume_id), {DRILL_LABEL: "true"})
+        return result
+
+    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
+        # The copy of a drill bypasses the trash.
+        with suppress(NotFound):
+            volume = fs_id.parse(request.volume_id)
+            directory = await FilesystemBackend(self._cluster).find_directory(volume)
+            if directory and DRILL_LABEL in directory.labels and volume.cluster == await self._backend.cluster_id():
+                await quotas.delete(self._cluster, volume.filesystem, volume.directory, to_trash=False)
+        return await self._inner.DeleteVolume(request, context)

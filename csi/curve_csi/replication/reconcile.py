@@ -1,0 +1,321 @@
+"""Reconcile one CurveReplication: observe this site, update the snapshotclone service, and write the status."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+from curve_csi.block import volume_id
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
+from curve_csi.replication import claims, requests, resources
+from curve_csi.replication.claims import Observed, Replica
+from curve_csi.replication.drills import Drills
+from curve_csi.snapshots.claims import labels_of
+from curve_csi.spec.labels import CREATOR_LABEL
+from curve_kube.client import Manifest, RestClient
+from curve_kube.replication import ClaimStatus, Request, SharedSource, SiteStatus
+from curve_storage.client.backups import to_exception
+from curve_storage.client.replications import phase_name, role_name
+from curve_storage.clock import Clock
+from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InvalidArgument, NotFound, PoolFull
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, split_pool_name
+from curve_storage.proto import backups_pb2
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import replications_pb2 as pb
+from curve_storage.telemetry import logs
+from curve_storage.telemetry.claims import NAMESPACE_UID_LABEL
+from curve_storage.units import format_time
+
+_BACKUP_CHECK_SECONDS = 300.0
+"""How often the backups of shared PVCs are listed between requests. An object store may charge for that."""
+_BACKUP_RETRY_SECONDS = 30.0
+_MAX_MESSAGE_LENGTH = 4000
+
+log = logs.get("curve_csi.replication")
+
+
+class Reconciler:
+    """Reconciles one resource. All that must survive a restart is in its status or in the service."""
+
+    def __init__(self, api: RestClient, backend: BlockBackend, drivers: Mapping[str, str], clock: Clock) -> None:
+        self._api = api
+        self._backend = backend
+        self._rpc = backend.backups.replications
+        self._drivers = drivers
+        self._clock = clock
+        self._drills = Drills(api, backend)
+        self._next_backup_check = 0.0
+        self._backups: dict[SharedSource, dict[str, str]] = {}
+        """The fields of `ClaimStatus` that the last search for the backup of each source has yielded."""
+
+    async def reconcile(self, resource: Manifest, namespaces: Collection[str]) -> None:
+        """Run one round, and report its failure in the status.
+
+        Args:
+            namespaces: Those of the PVCs of all replications, which no drill may use.
+        """
+        before = claims.status_of(resource)
+        try:
+            status, problem = await self._reconcile(resource, before, namespaces)
+        # The role, the phase and the PVCs stay as they were last known, because the guard acts on them.
+        except CurveError as error:
+            status, problem = before.model_copy(update={"message": ""}), str(error)
+            if (request := before.request) and request.is_running:
+                started = request.started or int(self._clock.wall())
+                status = _with_request(status, request, message=problem, started=started)
+                if request.state == "New" and self._clock.wall() - started > requests.WAIT_SECONDS:
+                    status = _with_request(status, request, state="Failed", message=problem)
+        await self._publish(resource, status, problem)
+
+    async def _reconcile(
+        self, resource: Manifest, before: SiteStatus, namespaces: Collection[str]
+    ) -> tuple[SiteStatus, str]:
+        spec = resource["spec"]
+        site = await self._get_or_create(resource, before)
+        observed = await self._observe(spec, site, before)
+        entries = claims.assess_claims(spec, observed, before, is_primary=site.role == pb.ROLE_PRIMARY)
+        status = SiteStatus(
+            phase=phase_name(site.phase),
+            message=site.message,
+            role=role_name(site.role),
+            last_sync_time=format_time(site.last_point.taken_ms) if site.HasField("last_point") else None,
+            last_sync_bytes=site.last_point.uploaded_bytes,
+            claims=await self._with_backups(entries, site, before),
+            diverged=[f"{each.path}@{each.name}" for each in site.diverged],
+            retained=[each.path for each in site.retained],
+            drills=[drill for each in before.drills if (drill := await self._drills.follow(each))],
+            request=before.request,
+        )
+        problem = ""
+        try:
+            await self._protect_claims(status, observed)
+            await self._configure(spec, site, status.claims, observed)
+        # A wrong setting must not prevent a failover.
+        except CurveError as error:
+            problem = str(error)
+        if (request := status.request) and request.is_running:
+            try:
+                if request.namespace in namespaces:
+                    raise InvalidArgument(f"{request.namespace} has replicated PVCs", todo="Use a new namespace")
+                status = await self._advance(spec, site, status, request, observed)
+            except (InvalidArgument, FailedPrecondition, PoolFull) as error:
+                status = _with_request(status, request, state="Failed", message=str(error))
+        is_seeding = site.role == pb.ROLE_STANDBY and site.phase == pb.PHASE_SEEDING
+        return status, problem or requests.describe_problems(status.claims, *(["Conflict"] if is_seeding else []))
+
+    async def _get_or_create(self, resource: Manifest, before: SiteStatus) -> pb.Replication:
+        name, spec = resource["metadata"]["name"], resource["spec"]
+        try:
+            site: pb.Replication = await self._rpc.Get(pb.ReplicationRef(name=name))
+        except NotFound:
+            # After a loss of the service's etcd, the initial role may be long out of date.
+            role = pb.ROLE_PRIMARY if (before.role or spec["initialRole"]) == "Primary" else pb.ROLE_STANDBY
+            standby = self._standby_spec(spec, await self._observe(spec, pb.Replication(), before))
+            site = await self._rpc.Apply(pb.ApplyRequest(name=name, role=role, standby=standby))
+        if site.phase == pb.PHASE_DELETING:
+            raise FailedPrecondition("an earlier replication of this name is still being deleted", todo=site.message)
+        return site
+
+    async def _observe(self, spec: Manifest, site: pb.Replication, before: SiteStatus) -> Observed:
+        api, cluster = self._api, await self._backend.cluster_id()
+        found = _by_name(await api.items(resources.claims_path(spec["claims"]["namespace"])))
+        shared, replicas, sources = claims.decode_shared(site.description, before), {}, {}
+        manifests = {each.name: each.manifest for each in before.claims}
+        for each in (each for each in site.volumes if claims.is_claim_name(each.key)):
+            csi_id, persistent = str(volume_id.VolumeId(cluster, each.pool or DEFAULT_POOL, each.volume_id)), None
+            # The service may still list a volume that has just been deleted.
+            with suppress(NotFound):
+                if not claims.bound_volume(found.get(each.key)):
+                    labels = (await self._backend.get(csi_id)).labels
+                    persistent = await resources.find_persistent_volume(api, csi_id, labels)
+                manifest = each.description or manifests.get(each.key, "")
+                replicas[each.key] = Replica(csi_id, manifest, each.pool, each.encrypted, persistent)
+        for name, claim in found.items():
+            is_relevant = name in replicas or name in shared or claims.is_selected(spec, claim)
+            if is_relevant and (bound := claims.bound_volume(claim)):
+                volume = await api.get(resources.volume_path(bound))
+                sources[name] = volume["spec"].get("csi", {}) if volume else {}
+        classes = _by_name(await api.items("/apis/storage.k8s.io/v1/storageclasses"))
+        pools = (await self._backend.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)).pools
+        local = {split_pool_name(each.name)[0] for each in pools if is_local_pool(each.name)}
+        return Observed(cluster, self._drivers, found, sources, replicas, shared, classes, local)
+
+    async def _with_backups(
+        self, entries: Sequence[ClaimStatus], site: pb.Replication, before: SiteStatus
+    ) -> list[ClaimStatus]:
+        """Add to each shared PVC the backup from which it would be restored now."""
+        request, is_primary = before.request, site.role == pb.ROLE_PRIMARY
+        is_due = self._clock.monotonic() >= self._next_backup_check or before.role != role_name(site.role)
+        if is_due or (request is not None and request.state == "New"):
+            self._next_backup_check = self._clock.monotonic() + _BACKUP_CHECK_SECONDS
+            self._backups.clear()
+        earlier = {each.name: each for each in before.claims}
+
+        async def complete(entry: ClaimStatus) -> ClaimStatus:
+            if entry.shared is None:
+                return entry
+            last = earlier.get(entry.name, entry)
+            # A restore that may have begun must keep its source.
+            is_restoring = is_primary and before.role == "Primary" and "Bound" not in (entry.state, last.state)
+            if last.backup and is_restoring:
+                return entry.model_copy(update={"backup": last.backup, "backup_time": last.backup_time})
+            if entry.shared not in self._backups:
+                try:
+                    backup = await self._find_backup(entry.shared)
+                    self._backups[entry.shared] = {"backup": backup.id, "backup_time": format_time(backup.created_ms)}
+                except CurveError as error:
+                    self._backups[entry.shared] = {"message": str(error)}
+                    self._next_backup_check = self._clock.monotonic() + _BACKUP_RETRY_SECONDS
+            found = self._backups[entry.shared]
+            return entry.model_copy(update=found | {"message": entry.message or found.get("message", "")})
+
+        return list(await asyncio.gather(*map(complete, entries)))
+
+    async def _find_backup(self, source: SharedSource) -> backups_pb2.Backup:
+        """Return the complete backup that has the newest files of a shared volume, or raise NotFound."""
+        client = self._backend.backups
+        listed = [] if source.final else await client.list_backups(volume_path=source.path)
+        found = [each for each in listed if each.cluster_id == source.cluster and each.state == backups_pb2.STATE_DONE]
+        if not found and (named := source.final or source.origin):
+            found = [await client.rpc.Get(backups_pb2.BackupRef(backup=named))]
+        if not found or found[-1].state != backups_pb2.STATE_DONE:
+            raise NotFound(
+                "it is a shared PVC without a backup, so it cannot fail over",
+                todo="Give it a backup schedule at the primary",
+            )
+        return found[-1]
+
+    async def _protect_claims(self, status: SiteStatus, observed: Observed) -> None:
+        """At a standby, mark the PVCs that wait, and free the volumes of deleted PVCs for their successors."""
+        for entry in status.claims if status.role == "Standby" else ():
+            claim = observed.claims.get(entry.name)
+            if claim and not entry.bound_to and not claims.is_exempt(claim):
+                await resources.mark_waiting(self._api, claim)
+            volume = observed.replicas[entry.name].persistent_volume if entry.state == "Releasing" else None
+            is_released = volume is not None and volume["status"].get("phase") == "Released"
+            if volume and is_released and volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain":
+                await self._api.delete(resources.volume_path(volume["metadata"]["name"]), volume["metadata"]["uid"])
+
+    def _standby_spec(self, spec: Manifest, observed: Observed) -> pb.StandbySpec:
+        standby = pb.StandbySpec(owner="csi", labels={CREATOR_LABEL: self._backend.driver})
+        if name := spec.get("storageClassName"):
+            if problem := claims.check_class(name, "block", observed):
+                raise InvalidArgument(problem, where="spec.storageClassName", todo="Choose another class")
+            standby.pool = observed.classes[name].get("parameters", {}).get("pool", DEFAULT_POOL)
+        return standby
+
+    async def _configure(
+        self, spec: Manifest, site: pb.Replication, entries: Sequence[ClaimStatus], observed: Observed
+    ) -> None:
+        """Pass the settings and the PVCs to the service. This never changes the role."""
+        change = _describe_group(site, entries, {})
+        change.interval_seconds = spec["intervalSeconds"]
+        change.standby.CopyFrom(self._standby_spec(spec, observed))
+        await self._rpc.Apply(change)
+
+    async def _advance(
+        self, spec: Manifest, site: pb.Replication, status: SiteStatus, request: Request, observed: Observed
+    ) -> SiteStatus:
+        """Take the next step of a running request."""
+        if request.state == "New":
+            # The token is stored before it is used, so that a repeated step cannot force anything twice.
+            token, now = site.force_token if request.force else "", int(self._clock.wall())
+            return _with_request(status, request, state="Preparing", started=now, force_token=token, message="")
+        namespace = spec["claims"]["namespace"]
+        pods = await self._find_pods(namespace, observed) if request.action == "Demote" else {}
+        step, reason = requests.decide(request, site, status.claims, pods, self._clock.wall())
+        if step != "act":
+            state = {"wait": request.state, "finish": "Done", "fail": "Failed"}[step]
+            return _with_request(status, request, state=state, message=reason)
+        if request.action == "Drill":
+            if all(each.namespace != request.namespace for each in status.drills):
+                drill = await self._drills.start(request.namespace, site, status.claims)
+                status = status.model_copy(update={"drills": [*status.drills, drill]})
+            return _with_request(status, request, state="Done", message="")
+        if request.action == "Demote":
+            shared = [each.name for each in status.claims if each.shared and observed.find_directory(each.name)]
+            backups = {name: await self._back_up(namespace, name, request, observed) for name in shared}
+            request = request.model_copy(update={"backups": {name: each.id for name, each in backups.items()}})
+            for name, each in backups.items():
+                if each.state != backups_pb2.STATE_DONE:
+                    progress = f"backing up the shared PVC {name}: {each.error.what or f'{each.percent}%'}"
+                    return _with_request(status, request, message=progress)
+            if not request.force:
+                await self._rpc.Apply(_describe_group(site, status.claims, request.backups))
+        role = requests.ROLES[request.action]
+        await self._rpc.Apply(pb.ApplyRequest(name=site.name, role=role, force=request.force_token))
+        log.info("changing the role of a replication", replication=site.name, role=role_name(role), force=request.force)
+        return _with_request(status, request, state="Applied", message="")
+
+    async def _find_pods(self, namespace: str, observed: Observed) -> dict[str, str]:
+        """Return a pod for each PVC in use. A finished pod counts for a shared PVC, which it may just have changed."""
+        found = {}
+        for pod in await self._api.items(f"/api/v1/namespaces/{namespace}/pods"):
+            has_ended = pod["status"].get("phase") in ("Succeeded", "Failed")
+            for volume in pod["spec"].get("volumes", ()):
+                name = volume.get("persistentVolumeClaim", {}).get("claimName")
+                if name in observed.sources and (not has_ended or observed.find_directory(name)):
+                    found[name] = pod["metadata"]["name"]
+        return found
+
+    async def _back_up(self, namespace: str, name: str, request: Request, observed: Observed) -> backups_pb2.Backup:
+        """Start or find a demotion's backup of a shared PVC. Raises FailedPrecondition if it has failed."""
+        rpc = self._backend.backups.rpc
+        if name in request.backups:
+            backup: backups_pb2.Backup = await rpc.Get(backups_pb2.BackupRef(backup=request.backups[name]))
+        else:
+            kind = "diverged" if request.force else "final"
+            create = backups_pb2.CreateBackupRequest(
+                directory=observed.find_directory(name), name=f"{kind}-{request.id}"
+            )
+            # With these labels, `kubectl curve restore` would take abandoned files for the newest ones.
+            if not request.force:
+                uid = (await self._api.read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]
+                create.labels.update({**labels_of(observed.claims[name]), NAMESPACE_UID_LABEL: uid})
+            backup = await rpc.Create(create)
+        if backup.state not in (backups_pb2.STATE_RUNNING, backups_pb2.STATE_DONE):
+            raise FailedPrecondition(f"cannot back up the shared PVC {name}: {to_exception(backup.error)}")
+        return backup
+
+    async def _publish(self, resource: Manifest, status: SiteStatus, problem: str) -> None:
+        """Write the status with its Ready condition, unless the resource has changed since it was read."""
+        metadata, before = resource["metadata"], resource.get("status") or {}
+        is_failing = status.phase in ("Failing", "Superseded")
+        message = (status.message if is_failing else "") or problem or status.message
+        ready = "False" if problem or is_failing else "True"
+        since = (each["lastTransitionTime"] for each in before.get("conditions", ()) if each["status"] == ready)
+        common = {"observedGeneration": metadata["generation"], "message": message[:_MAX_MESSAGE_LENGTH]}
+        condition = {
+            "type": "Ready",
+            "status": ready,
+            "reason": "ActionRequired" if problem and not is_failing else status.phase,
+            "lastTransitionTime": next(since, format_time(int(self._clock.wall() * 1000))),
+        }
+        after = status.model_dump(by_alias=True, exclude_none=True) | common | {"conditions": [condition | common]}
+        if after != before:
+            path = f"{resources.replications_path(metadata['namespace'])}/{metadata['name']}/status"
+            with suppress(Aborted, NotFound):
+                await self._api.call("PUT", path, {**resource, "status": after})
+
+
+def _by_name(items: Sequence[Manifest]) -> dict[str, Manifest]:
+    return {each["metadata"]["name"]: each for each in items}
+
+
+def _with_request(status: SiteStatus, request: Request, **changes: object) -> SiteStatus:
+    return status.model_copy(update={"request": request.model_copy(update=changes)})
+
+
+def _describe_group(
+    site: pb.Replication, entries: Sequence[ClaimStatus], final_backups: Mapping[str, str]
+) -> pb.ApplyRequest:
+    """Return the request that sets the PVCs of a primary. Once its demotion has begun, they are final."""
+    change = pb.ApplyRequest(name=site.name)
+    if site.role == site.desired_role == pb.ROLE_PRIMARY:
+        change.description = claims.encode_shared(entries, final_backups)
+        for each in entries:
+            if each.volume:
+                reference = mds.VolumeRef(id=volume_id.parse(each.volume).number)
+                change.volumes.add(key=each.name, volume=reference, description=each.manifest)
+    return change

@@ -1,0 +1,102 @@
+"""Decide the next step of a promotion, a demotion or a drill. This performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from curve_kube.replication import ClaimStatus, Request
+from curve_storage.proto import replications_pb2 as pb
+
+WAIT_SECONDS = 60
+"""How long a request waits for its preconditions. It then fails, so that it cannot take effect by surprise later."""
+ROLES = {"Promote": pb.ROLE_PRIMARY, "Demote": pb.ROLE_STANDBY}
+
+Step = Literal["wait", "act", "finish", "fail"]
+
+
+def describe_problems(claims: Sequence[ClaimStatus], *states: str) -> str:
+    """Join the messages of the first PVCs that have one and, if `states` are given, are in one of them."""
+    found = [each for each in claims if each.message and (not states or each.state in states)]
+    return "; ".join(f"PVC {each.name}: {each.message}" for each in found[:5])
+
+
+def decide(
+    request: Request, site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str], now: float
+) -> tuple[Step, str]:
+    """Return the next step of a running request, and the reason for waiting or failing.
+
+    Args:
+        pods: For each PVC that is in use, the name of one of its pods.
+        now: Seconds since 1970.
+    """
+    for name in request.backups.keys() & pods.keys():
+        return "fail", (
+            f"the pod {pods[name]} has started to use the shared PVC {name}, whose backup may lack its writes. "
+            "Stop the pod, promote this site with --force, and repeat the demotion"
+        )
+    if request.state == "Applied":
+        if site.desired_role != ROLES[request.action]:
+            return "fail", "somebody else has changed the role in the meantime"
+        is_done = site.role == site.desired_role and site.phase not in (pb.PHASE_PROMOTING, pb.PHASE_DEMOTING)
+        # A failure hides whether the final point has arrived. A new primary serves even while the bucket is down.
+        is_done = is_done and not (request.action == "Demote" and site.phase == pb.PHASE_FAILING)
+        return ("finish", "") if is_done else ("wait", site.message)
+    if request.action == "Demote":
+        step, reason = _check_demotion(request, site, claims, pods)
+    elif request.action == "Promote":
+        step, reason = _check_promotion(request, site, claims)
+    elif site.role != pb.ROLE_STANDBY or not site.HasField("last_point"):
+        step, reason = "fail", "a drill needs a standby that has a complete point"
+    else:
+        step, reason = "act", ""
+    return "fail" if step == "wait" and now - request.started > WAIT_SECONDS else step, reason
+
+
+def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[ClaimStatus]) -> tuple[Step, str]:
+    if site.phase == pb.PHASE_SUPERSEDED:
+        return "fail", "the other site has been promoted since. Demote the site whose writes you give up"
+    if site.role == pb.ROLE_PRIMARY:
+        return "act", ""
+    if not site.HasField("last_point"):
+        return "wait", "no complete point has arrived from the other site"
+    if problems := describe_problems(claims, "Conflict"):
+        return "fail", problems
+    if problems := describe_problems(claims, "Releasing"):
+        return "wait", problems
+    if request.force:
+        return "act", ""
+    if site.peer_role != pb.ROLE_STANDBY:
+        return "wait", "the other site has not been demoted. Demote it first or, if it is lost, use --force"
+    for each in claims:
+        if each.shared and each.state != "Bound" and not (each.backup and each.backup == each.shared.final):
+            return "wait", (
+                f"the other site has left no final backup of the shared PVC {each.name}. Promote that site and demote "
+                "it again with `kubectl curve replication`, or use --force to lose the files since the latest backup"
+            )
+    return "act", ""
+
+
+def _check_demotion(
+    request: Request, site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
+) -> tuple[Step, str]:
+    is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
+    if request.force:
+        if is_working and site.peer_role != pb.ROLE_PRIMARY:
+            return "wait", "the other site is not primary. Check the kubeconfig context, or omit --force"
+    elif site.phase == pb.PHASE_SUPERSEDED:
+        return "fail", "the other site has been promoted since. Use --force, which keeps the newer writes in snapshots"
+    elif site.role == site.desired_role == pb.ROLE_PRIMARY and site.peer_role != pb.ROLE_STANDBY:
+        return "wait", "the other site is not a standby, so it cannot take over. Set it up, or demote it first"
+    elif problems := describe_problems(claims, "Unsupported"):
+        return "fail", problems
+    # A forced demotion fences block volumes, but nothing can fence a shared PVC. Running pods at the site that was
+    # promoted last suggest that the command was meant for the other one.
+    must_stop_all = is_working if request.force else site.role == pb.ROLE_PRIMARY
+    for each in claims:
+        if each.name in pods and (each.shared or must_stop_all):
+            return (
+                "wait",
+                f"the pod {pods[each.name]} uses the PVC {each.name}. Stop the application, and delete its pods",
+            )
+    return "act", ""

@@ -1,0 +1,40 @@
+"""Read CurveReplications and the Kubernetes objects that they concern."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from curve_kube.client import Manifest, RestClient, path_segment
+from curve_kube.replication import AWAITS_REPLICA
+from curve_storage.errors import Aborted, NotFound
+from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
+
+
+def replications_path(namespace: str) -> str:
+    return f"/apis/operator.curve.io/v1/namespaces/{namespace}/curvereplications"
+
+
+def claims_path(namespace: str) -> str:
+    return f"/api/v1/namespaces/{path_segment(namespace)}/persistentvolumeclaims"
+
+
+def volume_path(name: str) -> str:
+    return f"/api/v1/persistentvolumes/{path_segment(name)}"
+
+
+async def find_persistent_volume(api: RestClient, csi_id: str, labels: Mapping[str, str]) -> Manifest | None:
+    """Return the PersistentVolume of the volume with this ID and these labels, if it has one."""
+    name = labels.get(PERSISTENT_VOLUME_LABEL)
+    found = await api.get(volume_path(name)) if name else None
+    return found if found and found["spec"].get("csi", {}).get("volumeHandle") == csi_id else None
+
+
+async def mark_waiting(api: RestClient, claim: Manifest) -> None:
+    """Record on a PVC that it must never get an empty volume, unless it has changed since it was read."""
+    metadata = claim["metadata"]
+    annotations = {**metadata.get("annotations", {}), AWAITS_REPLICA: metadata["uid"]}
+    if annotations != metadata.get("annotations"):
+        changed = {**claim, "metadata": {**metadata, "annotations": annotations}}
+        with suppress(Aborted, NotFound):
+            await api.call("PUT", f"{claims_path(metadata['namespace'])}/{metadata['name']}", changed)

@@ -1,0 +1,300 @@
+"""`kubectl curve replication`: show, test and change the role of this site.
+
+A command writes a request into the status of the CurveReplication, and the CSI controller carries it out. The command
+itself creates and deletes PVCs, with the user's permissions. It continues when it is repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+
+from curve_kube.replication import AWAITS_REPLICA, Action, ClaimStatus, Request, SiteStatus
+from curve_kubectl import claim_backups, restore
+from curve_kubectl.claim_backups import printable
+from curve_kubectl.client import Kubectl
+from curve_operator import names
+from curve_storage.cli.output import Column, Format, show, table
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.telemetry.claims import NOT_PRIMARY
+
+app = typer.Typer(help="Fail over to a standby site and back, and test that with drills.", no_args_is_help=True)
+
+POLL_SECONDS = 2.0
+_RESOURCE = f"curvereplications.{names.GROUP}"
+_COLUMNS = (
+    Column("PVC", lambda row: row["name"]),
+    Column("DATA", lambda row: row["data"]),
+    Column("AS OF", lambda row: row["time"] or "-"),
+    Column("STATE", lambda row: row["state"]),
+)
+_DAY_SECONDS = 86400.0
+_RETRY = "csi.curve.io/retry"
+"""Any change of a PVC makes the provisioner retry at once, instead of after up to 30 seconds."""
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the CurveReplication.")]
+TimeoutOption = Annotated[float, typer.Option(min=0, help="Seconds to wait. The operation continues afterwards.")]
+ClassOption = Annotated[
+    list[str] | None,
+    typer.Option("--class", help="Replace the StorageClass of missing PVCs, as in OLD=NEW. Repeatable."),
+]
+
+
+class _Operation:
+    """One command on one CurveReplication, which prints its progress."""
+
+    def __init__(self, kubectl: Kubectl, name: str, seconds: float, classes: Sequence[str] | None = None) -> None:
+        if not all("=" in each for each in classes or ()):
+            raise InvalidArgument("--class needs two names", todo="Use the form OLD=NEW")
+        self._classes = {old: new for old, _, new in (each.partition("=") for each in classes or ())}
+        self._kubectl = kubectl
+        self._name = name
+        self._deadline = time.monotonic() + seconds
+        self._reported: set[str] = set()
+        self.spec = kubectl.get(_RESOURCE, name)[0]["spec"]
+
+    def _read_status(self) -> SiteStatus:
+        return SiteStatus.model_validate(self._kubectl.get(_RESOURCE, self._name)[0]["status"])
+
+    def _report(self, text: str) -> None:
+        if text not in self._reported:
+            self._reported.add(text)
+            print(printable(text), file=sys.stderr)
+
+    def _pause(self, reason: str) -> None:
+        self._report(reason)
+        if time.monotonic() >= self._deadline:
+            raise DeadlineExceeded(
+                f"the operation has not finished: {printable(reason)}", todo="It continues. Repeat the command to wait"
+            )
+        time.sleep(POLL_SECONDS)
+
+    def request(self, action: Action, *, force: bool = False, namespace: str = "") -> tuple[SiteStatus, Request]:
+        """Have the controller carry out a request, and wait for it. Raises FailedPrecondition if it is refused."""
+        wanted, last = (
+            Request(id=str(uuid.uuid4()), action=action, force=force, namespace=namespace),
+            self._read_status().request,
+        )
+        if last and last.is_running and (last.action, last.force, last.namespace) == (action, force, namespace):
+            wanted = last
+        elif last and last.is_running and action == "Drill":
+            raise FailedPrecondition(f"cannot start a drill: `{last.action.lower()}` is running", todo="Wait for it")
+        else:
+            patch = json.dumps([{"op": "add", "path": "/status/request", "value": wanted.model_dump(by_alias=True)}])
+            self._kubectl.run("patch", _RESOURCE, self._name, "--subresource=status", "--type=json", f"--patch={patch}")
+        while True:
+            status = self._read_status()
+            if (current := status.request) is None or current.id != wanted.id:
+                raise FailedPrecondition("another command has replaced this one", where=self._name)
+            if current.state == "Failed":
+                raise FailedPrecondition(f"cannot {action.lower()} {self._name}: {printable(current.message)}")
+            if current.state == "Done":
+                return status, current
+            is_new = current.state == "New"
+            self._pause(
+                current.message or f"the CSI controller {'has yet to see' if is_new else 'is working on'} the request"
+            )
+
+    def ensure_namespace(self, namespace: str) -> Kubectl:
+        """Create a namespace unless it exists, and return a client for it."""
+        user = Kubectl(self._kubectl.options, namespace)
+        if not user.run("get", "namespace", namespace, "--ignore-not-found", "--output=name").strip():
+            user.run("create", "namespace", namespace)
+        return user
+
+    def bind_claims(self, user: Kubectl, point: str | None) -> None:
+        """Create the missing PVCs of the replication or of a drill, wait until they are bound, and print the result.
+
+        Raises:
+            FailedPrecondition: Some PVCs cannot be bound. All others are.
+        """
+        classes = {each["metadata"]["name"]: each for each in user.get("storageclasses")}
+        failures: dict[str, str] = {}
+        retried: set[str] = set()
+        while True:
+            entries = self._list_entries(user.namespace)
+            claims = {each["metadata"]["name"]: each for each in user.get("pvc")}
+            pending = []
+            for entry in entries:
+                if entry.state == "Reserved" and not entry.message and entry.name not in failures:
+                    try:
+                        if self._provision(user, entry, claims.get(entry.name), classes):
+                            pending.append(entry.name)
+                    except CurveError as error:
+                        # The first attempt may have lost a race with a StatefulSet or the scheduler.
+                        if entry.name in retried:
+                            failures[entry.name] = str(error)
+                        retried.add(entry.name)
+                        pending.append(entry.name)
+            if not pending:
+                break
+            self._report_events(user, [claims[name] for name in pending if name in claims])
+            self._pause(f"waiting for the PVCs {names.abbreviate(pending)}")
+        entries = [
+            each.model_copy(update={"message": failures.get(each.name, each.message)})
+            if each.state != "Bound"
+            else each
+            for each in entries
+        ]
+        show(None, Format.TABLE, lambda out: _render_claims(out, entries, point))
+        if count := sum(each.state != "Bound" and bool(each.message) for each in entries):
+            raise FailedPrecondition(
+                f"{count} of {len(entries)} PVC(s) do not have their data",
+                todo="Remove the causes that are shown above, and repeat the command",
+            )
+
+    def _list_entries(self, namespace: str) -> list[ClaimStatus]:
+        status = self._read_status()
+        if namespace == self.spec["claims"]["namespace"]:
+            return status.claims
+        for drill in status.drills:
+            if drill.namespace == namespace:
+                return drill.claims
+        raise NotFound(f"the drill has ended, because the namespace {namespace} was deleted")
+
+    def _provision(
+        self, user: Kubectl, entry: ClaimStatus, claim: Mapping[str, Any] | None, classes: Mapping[str, Any]
+    ) -> bool:
+        """Take the next step towards a bound PVC. Return False if only a pod can take it."""
+        if claim is None:
+            manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
+            old = manifest["spec"].get("storageClassName", "")
+            name = self._classes.get(old) or (entry.volume and self.spec.get("storageClassName")) or old
+            pod = self._kubectl.get("deployment", "curve-csi-controller")[0]["spec"]["template"]
+            # A class of any other driver would provide an empty volume.
+            if restore.find_drivers([pod]).get(classes.get(name, {}).get("provisioner")) != bool(entry.shared):
+                raise NotFound(
+                    f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
+                )
+            manifest["spec"]["storageClassName"] = name
+            user.run("create", "--filename=-", stdin=json.dumps(manifest))
+            return True
+        storage_class = classes.get(claim["spec"].get("storageClassName", ""), {})
+        annotations = claim["metadata"].get("annotations", {})
+        has_node = restore.SELECTED_NODE in annotations
+        if storage_class.get("volumeBindingMode") == "WaitForFirstConsumer" and not has_node:
+            if not (node := restore.choose_node(user, storage_class)):
+                self._report(f"the PVC {entry.name} gets its data when a pod uses it")
+                return False
+            user.run("annotate", "pvc", entry.name, f"{restore.SELECTED_NODE}={node}")
+        elif AWAITS_REPLICA in annotations and _RETRY not in annotations:
+            user.run("annotate", "pvc", entry.name, f"{_RETRY}=promoted")
+        return True
+
+    def _report_events(self, user: Kubectl, claims: Sequence[Mapping[str, Any]]) -> None:
+        events = user.get("events", "--field-selector=reason=ProvisioningFailed", "--sort-by=.lastTimestamp")
+        messages = {each["involvedObject"].get("uid"): each["message"] for each in events}
+        for claim in claims:
+            message = messages.get(claim["metadata"]["uid"], "").rpartition("desc = ")[2]
+            # That refusal is from before the promotion.
+            if message and NOT_PRIMARY not in message:
+                self._report(f"{claim['metadata']['name']}: {message}")
+
+
+def _render_claims(out: Console, entries: Sequence[ClaimStatus], point: str | None) -> None:
+    rows = []
+    for each in entries:
+        data, taken = ("backup", each.backup_time) if each.shared else ("point", point) if each.volume else ("-", "")
+        rows.append({"name": each.name, "data": data, "time": taken, "state": each.state})
+    if rows:
+        out.print(table(rows, _COLUMNS))
+    for each in entries:
+        if each.message:
+            print(f"PVC {each.name}: {printable(each.message)}")
+
+
+def _render_status(out: Console, resources: Sequence[Mapping[str, Any]]) -> None:
+    if not resources:
+        print("There are no CurveReplications.")
+    for resource in resources:
+        status = SiteStatus.model_validate(resource["status"])
+        role, point = status.role or "no role", status.last_sync_time
+        print(f"{resource['metadata']['name']}: {role}, {status.phase}, last point {point or 'none'}")
+        if status.message and not status.message.startswith("PVC "):
+            print(printable(status.message))
+        _render_claims(out, status.claims, point)
+        if status.request and status.request.is_running:
+            print(f"Running: {status.request.action.lower()} {printable(status.request.message)}")
+        for drill in status.drills:
+            print(f"Drill: namespace {drill.namespace}, as of {drill.time}")
+        for title, items in (("Diverged snapshot", status.diverged), ("No longer replicated", status.retained)):
+            for each in items:
+                print(f"{title}: {printable(each)}")
+
+
+@app.command("status")
+def show_status(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show only this CurveReplication.")] = "",
+    output: Annotated[
+        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
+    ] = Format.TABLE,
+) -> None:
+    """Show this site's role, and the time to which a failover would return each PVC."""
+    resources = context.obj.get(_RESOURCE, *([name] if name else []))
+    data = [{"name": each["metadata"]["name"], **each["status"]} for each in resources]
+    show(data, output, lambda out: _render_status(out, resources))
+
+
+@app.command()
+def drill(
+    context: typer.Context,
+    name: NameArgument,
+    to: Annotated[str, typer.Option("--to", help="The namespace for the copies. It is created if it is missing.")],
+    classes: ClassOption = None,
+    timeout: TimeoutOption = _DAY_SECONDS,
+) -> None:
+    """Copy the standby's PVCs, as of the newest point, into another namespace. Deleting that ends the drill."""
+    operation = _Operation(context.obj, name, timeout, classes)
+    user = operation.ensure_namespace(to)
+    status, _ = operation.request("Drill", namespace=to)
+    operation.bind_claims(user, next((each.time for each in status.drills if each.namespace == to), None))
+    print(f"To end the drill, run: kubectl delete namespace {to}")
+
+
+@app.command()
+def promote(
+    context: typer.Context,
+    name: NameArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not wait for the other site. This loses what it has not sent.")
+    ] = False,
+    classes: ClassOption = None,
+    timeout: TimeoutOption = _DAY_SECONDS,
+) -> None:
+    """Make this site the primary, create the missing PVCs, and wait until all have their data."""
+    operation = _Operation(context.obj, name, timeout, classes)
+    status, _ = operation.request("Promote", force=force)
+    print(f"This site is the primary of {name}, as of {status.last_sync_time or 'its start'}.", flush=True)
+    operation.bind_claims(operation.ensure_namespace(operation.spec["claims"]["namespace"]), status.last_sync_time)
+
+
+@app.command()
+def demote(
+    context: typer.Context,
+    name: NameArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="After a failover: set aside the writes that the other site lacks.")
+    ] = False,
+    timeout: TimeoutOption = _DAY_SECONDS,
+) -> None:
+    """Make this site the standby. Stop the application first.
+
+    Shared PVCs are backed up and then deleted, so that no pod can use their outdated files.
+    """
+    operation = _Operation(context.obj, name, timeout)
+    status, request = operation.request("Demote", force=force)
+    user = Kubectl(context.obj.options, operation.spec["claims"]["namespace"])
+    for claim, backup in request.backups.items():
+        user.run("delete", "pvc", claim, "--ignore-not-found")
+        print(f"Deleted the shared PVC {claim}. Its files are in the backup {backup}.")
+    for each in status.diverged:
+        print(f"Diverged snapshot: {printable(each)}")
+    print(f"This site is the standby of {name}.")

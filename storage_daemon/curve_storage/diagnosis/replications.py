@@ -1,0 +1,37 @@
+"""Derive the state of the replications to a standby site from the metrics of the snapshotclone service."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from curve_storage.diagnosis.catalog import threshold
+from curve_storage.diagnosis.model import ClusterState
+
+
+class Replication(Struct, kw_only=True):
+    """A replication at this site. `age` is that of its newest point, and like `interval` is in seconds."""
+
+    name: str
+    role: str
+    phase: str
+    age: float
+    interval: float
+
+    @property
+    def is_lagging(self) -> bool:
+        return self.age > threshold("replication_lagging", "intervals") * self.interval
+
+
+def list_replications(state: ClusterState) -> list[Replication]:
+    """Return the replications in order of name."""
+
+    def by_name(metric: str) -> dict[str, float]:
+        return {series.labels["replication"]: value for _, series, value in state.select(metric)}
+
+    ages, intervals = by_name("curve_replication_point_age_seconds"), by_name("curve_replication_interval_seconds")
+    found = {series.labels["replication"]: series.labels for _, series, _ in state.select("curve_replication_info")}
+    return [
+        Replication(name=name, role=labels["role"], phase=labels["phase"], age=ages[name], interval=intervals[name])
+        for name, labels in sorted(found.items())
+        if name in ages and name in intervals
+    ]

@@ -1,0 +1,236 @@
+"""Test which data the PVCs of a replication get, and when a site may change its role."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_csi.replication import claims, requests
+from curve_csi.replication.claims import Observed, Replica
+from curve_kube.replication import AWAITS_REPLICA, ClaimStatus, Drill, Request, SharedSource, SiteStatus
+from curve_kubectl.claim_backups import build_replicated_claim
+from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument
+from curve_storage.proto import replications_pb2 as pb
+
+SPEC = {"initialRole": "Standby", "claims": {"namespace": "shop"}}
+CLASSES = {
+    "block": {"provisioner": "block"},
+    "fs": {"provisioner": "fs"},
+    "foreign": {"provisioner": "other"},
+    "local": {"provisioner": "block", "parameters": {"pool": "nvme"}},
+    "encrypted": {"provisioner": "block", "parameters": {"encrypted": "true"}},
+}
+REPLICA = Replica("1.here.default.1", '{"spec":{"volumeMode":"Filesystem"}}')
+BLOCK = ClaimStatus(name="data", volume=REPLICA.csi_id)
+THEIRS = ClaimStatus(name="data", shared=SharedSource(cluster="there", path="shared/a"))
+OURS = ClaimStatus(name="data", shared=SharedSource(cluster="here", path="shared/b"))
+OUR_DIRECTORY, OTHER_VOLUME = "1.here/shared/b", "1.here.default.2"
+
+
+def pvc(*, bound: bool = False, mark: str = "", namespace: str = "shop", **spec: Any) -> dict[str, Any]:
+    defaults = {"storageClassName": "block", "volumeMode": "Filesystem", "accessModes": ["ReadWriteOnce"]}
+    metadata = {"name": "data", "namespace": namespace, "uid": "uid", "labels": {"app": "db"}}
+    return {
+        "metadata": metadata | {"annotations": {AWAITS_REPLICA: mark}},
+        "spec": defaults | {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "pv" if bound else ""} | spec,
+        "status": {"phase": "Bound" if bound else "Pending"},
+    }
+
+
+def changed(entry: ClaimStatus, **fields: Any) -> ClaimStatus:
+    return entry.model_copy(update=fields)
+
+
+def resource(**status: Any) -> dict[str, Any]:
+    return {"metadata": {"name": "shop"}, "spec": SPEC, "status": SiteStatus(**status).model_dump(by_alias=True)}
+
+
+def assess(
+    role: str, data: Replica | ClaimStatus | None, claim: Any = None, handle: str = "", last: ClaimStatus | None = None
+) -> Any:
+    """Return the entry of the PVC `data`, which is bound if it has a `handle`, or None."""
+    claim = claim or (handle and pvc(bound=True))
+    observed = Observed(
+        "here",
+        {"block": "block", "fs": "fs"},
+        claims={"data": claim} if claim else {},
+        sources={"data": {"driver": "fs" if "/" in handle else "block", "volumeHandle": handle}} if handle else {},
+        replicas={"data": data} if isinstance(data, Replica) else {},
+        shared={"data": data} if isinstance(data, ClaimStatus) else {},
+        classes=CLASSES,
+        local_pools={"nvme"},
+    )
+    before = SiteStatus(role=role, claims=[last] if last else [])
+    return next(iter(claims.assess_claims(SPEC, observed, before, is_primary=role == "Primary")), None)
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        {},
+        {"role": "Standby", "claims": [BLOCK]},
+        {"role": "Primary", "phase": "Superseded"},
+        {"role": "Primary", "request": Request(id="1", action="Demote")},
+        {"role": "Primary", "claims": [THEIRS]},
+        {"role": "Primary", "claims": [changed(BLOCK, state="Conflict")]},
+    ],
+)
+def test_claim_whose_data_is_not_usable_gets_no_volume_unless_a_person_exempts_it(status: dict[str, Any]) -> None:
+    with pytest.raises(FailedPrecondition):
+        claims.choose_source([resource(**status)], pvc())
+    assert claims.choose_source([resource(**status)], pvc(mark="false")) is None
+    assert claims.choose_source([resource(**status)], pvc(namespace="other")) is None
+
+
+@pytest.mark.parametrize("resources", [[], [resource(role="Primary")]])
+def test_claim_that_has_waited_never_gets_an_empty_volume_but_its_copy_does(resources: list[Any]) -> None:
+    with pytest.raises(FailedPrecondition, match="has waited"):
+        claims.choose_source(resources, pvc(mark="uid"))
+    assert claims.choose_source(resources, pvc(mark="uid-of-the-original")) is None
+
+
+def test_reserved_data_goes_to_the_claim_of_a_promoted_site_or_of_a_drill() -> None:
+    assert claims.choose_source([resource(role="Primary", claims=[BLOCK])], pvc(mark="uid")) == (BLOCK, False)
+    clone = changed(BLOCK, volume=OTHER_VOLUME)
+    standby = resource(
+        role="Standby", claims=[BLOCK], drills=[Drill(namespace="test", uid="", time="", claims=[clone])]
+    )
+    assert claims.choose_source([standby], pvc(namespace="test")) == (clone, True)
+    assert [claims.find_standby_of([standby], each.volume) for each in (BLOCK, clone)] == ["shop", ""]
+    assert not claims.find_standby_of([resource(role="Primary", claims=[BLOCK])], BLOCK.volume)
+
+
+@pytest.mark.parametrize(
+    ("key", "operator", "values", "expected"),
+    [
+        ("app", "In", ["db"], True),
+        ("app", "In", ["web"], False),
+        ("app", "NotIn", ["db"], False),
+        ("tier", "NotIn", ["db"], True),
+        ("tier", "Exists", [], False),
+        ("tier", "DoesNotExist", [], True),
+    ],
+)
+def test_selector_follows_the_rules_of_kubernetes(key: str, operator: str, values: list[str], expected: bool) -> None:
+    selector = {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}
+    assert claims.is_selected({"claims": {"namespace": "shop", "selector": selector}}, pvc()) == expected
+
+
+@pytest.mark.parametrize(
+    ("spec", "text"),
+    [
+        ({"storageClassName": "local"}, "needs a class of a replicated pool"),
+        ({"storageClassName": "foreign"}, "no StorageClass 'foreign'"),
+        ({"storageClassName": "fs"}, "for block volumes"),
+        ({"storageClassName": "encrypted"}, "requires encryption"),
+        ({"volumeMode": "Block"}, "volumeMode"),
+        ({"volumeName": "mine"}, "existing PersistentVolume"),
+    ],
+)
+def test_pending_claim_that_cannot_use_its_replica_is_a_conflict(spec: dict[str, str], text: str) -> None:
+    entry = assess("Standby", REPLICA, pvc(**spec))
+    assert entry.state == "Conflict" and text in entry.message
+
+
+def test_former_primary_may_keep_its_local_volume() -> None:
+    assert assess("Standby", replace(REPLICA, pool="nvme@n1"), pvc(storageClassName="local")).state == "Reserved"
+
+
+@pytest.mark.parametrize(("data", "handle"), [(REPLICA, OTHER_VOLUME), (THEIRS, OUR_DIRECTORY), (None, OTHER_VOLUME)])
+def test_claim_with_other_data_is_a_conflict_even_after_a_promotion_that_ignored_it(data: Any, handle: str) -> None:
+    entry = assess("Standby", data, handle=handle)
+    assert entry.state == "Conflict"
+    assert assess("Primary", data, handle=handle, last=entry) == entry
+
+
+def test_data_leaves_the_replication_only_if_its_claim_is_deleted_at_the_primary() -> None:
+    def with_volume(phase: str) -> Replica:
+        return replace(REPLICA, persistent_volume={"metadata": {"name": "pv"}, "status": {"phase": phase}})
+
+    assert assess("Primary", with_volume("Released")) is None
+    assert assess("Primary", OURS, last=changed(OURS, state="Bound")) is None
+    assert assess("Standby", with_volume("Released")).state == "Releasing"
+    assert assess("Standby", OURS, last=changed(OURS, state="Bound")).state == "Reserved"
+    for data, last in ((REPLICA, BLOCK), (with_volume("Pending"), BLOCK), (THEIRS, None), (OURS, OURS)):
+        assert assess("Primary", data, last=last).state == "Reserved"
+
+
+def test_restored_claim_becomes_the_source_and_remembers_its_backup() -> None:
+    entry = assess("Primary", THEIRS, handle=OUR_DIRECTORY, last=changed(THEIRS, backup="old"))
+    (sent,) = claims.decode_shared(claims.encode_shared([entry], {"data": "new"}), SiteStatus()).values()
+    assert sent.shared == SharedSource(cluster="here", path="shared/b", origin="old", final="new")
+    # After an abandoned move, the files change again.
+    assert assess("Primary", sent, handle=OUR_DIRECTORY, last=entry).shared == entry.shared
+
+
+def test_missing_or_invalid_description_does_not_mean_that_there_are_no_shared_claims() -> None:
+    assert claims.decode_shared("", SiteStatus(claims=[THEIRS])) == {"data": THEIRS}
+    with pytest.raises(Corruption):
+        claims.decode_shared('[{"name": "../secrets"}]', SiteStatus())
+
+
+def test_other_site_controls_only_the_portable_fields_of_a_created_claim() -> None:
+    sent = json.loads(assess("Primary", None, handle=OTHER_VOLUME).manifest)
+    sent["spec"]["volumeName"] = sent["metadata"]["name"] = sent["metadata"]["namespace"] = "victim"
+    built = build_replicated_claim(json.dumps(sent), "data", "shop")
+    assert "victim" not in json.dumps(built) and built["spec"]["resources"] == pvc()["spec"]["resources"]
+    with pytest.raises(InvalidArgument):
+        build_replicated_claim("{}", "data", "shop")
+
+
+def site(role: Any, peer: Any, phase: Any = pb.PHASE_REPLICATING) -> pb.Replication:
+    return pb.Replication(role=role, desired_role=role, peer_role=peer, phase=phase, last_point={"taken_ms": 1})
+
+
+PRIMARY, STANDBY = site(pb.ROLE_PRIMARY, pb.ROLE_STANDBY), site(pb.ROLE_STANDBY, pb.ROLE_PRIMARY)
+SUCCESSOR = site(pb.ROLE_STANDBY, pb.ROLE_STANDBY)
+SUPERSEDED = site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY, pb.PHASE_SUPERSEDED)
+FINAL = ClaimStatus(name="data", shared=SharedSource(cluster="there", path="shared/a", final="last"), backup="last")
+POD = {"data": "db-0"}
+
+
+@pytest.mark.parametrize(
+    ("command", "replication", "entry", "pods", "expected"),
+    [
+        ("Promote", STANDBY, BLOCK, {}, "wait"),
+        ("Promote", SUCCESSOR, FINAL, {}, "act"),
+        ("Promote", SUCCESSOR, changed(THEIRS, backup="nightly"), {}, "wait"),
+        ("Promote", SUPERSEDED, BLOCK, {}, "fail"),
+        ("Promote force", STANDBY, THEIRS, {}, "act"),
+        ("Promote force", pb.Replication(role=pb.ROLE_STANDBY), BLOCK, {}, "wait"),
+        ("Promote force", STANDBY, changed(BLOCK, state="Conflict", message="why"), {}, "fail"),
+        ("Promote force", STANDBY, changed(BLOCK, state="Releasing", message="why"), {}, "wait"),
+        ("Demote", PRIMARY, BLOCK, {}, "act"),
+        ("Demote", PRIMARY, BLOCK, POD, "wait"),
+        ("Demote", PRIMARY, changed(BLOCK, state="Unsupported", message="why"), {}, "fail"),
+        ("Demote", site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY), BLOCK, {}, "wait"),
+        ("Demote", SUPERSEDED, BLOCK, {}, "fail"),
+        ("Demote force", PRIMARY, BLOCK, {}, "wait"),
+        ("Demote force", site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY), BLOCK, POD, "wait"),
+        ("Demote force", site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY), BLOCK, {}, "act"),
+        ("Demote force", SUPERSEDED, BLOCK, POD, "act"),
+        ("Demote force", SUPERSEDED, OURS, POD, "wait"),
+        ("Drill", PRIMARY, BLOCK, {}, "fail"),
+        ("Drill", STANDBY, BLOCK, {}, "act"),
+    ],
+)
+def test_request_acts_only_if_it_is_safe_and_does_not_wait_for_long(
+    command: str, replication: pb.Replication, entry: ClaimStatus, pods: dict[str, str], expected: str
+) -> None:
+    request = Request(id="1", action=command.split()[0], force="force" in command, state="Preparing")
+    steps = [requests.decide(request, replication, [entry], pods, now)[0] for now in (0, requests.WAIT_SECONDS + 1)]
+    assert steps == [expected, expected.replace("wait", "fail")]
+
+
+@pytest.mark.parametrize(("action", "expected"), [("Promote", "finish"), ("Demote", "wait")])
+def test_only_a_promotion_finishes_while_the_bucket_is_down(action: Any, expected: str) -> None:
+    failing = site(requests.ROLES[action], pb.ROLE_STANDBY, pb.PHASE_FAILING)
+    assert requests.decide(Request(id="1", action=action, state="Applied"), failing, [], {}, 0)[0] == expected
+
+
+def test_demotion_fails_if_a_pod_uses_a_shared_claim_after_its_backup() -> None:
+    request = Request(id="1", action="Demote", state="Applied", backups={"data": "last"})
+    assert [requests.decide(request, STANDBY, [OURS], pods, 0)[0] for pods in ({}, POD)] == ["finish", "fail"]
