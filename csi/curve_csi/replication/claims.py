@@ -209,15 +209,28 @@ def assess_claims(
             entry = ClaimStatus(name=name, volume=replica.csi_id, manifest=replica.manifest)
         entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
         last = earlier.get(name)
-        # A promotion that bypassed the resource must not make the wrong volume the source.
-        was_conflict = last is not None and (last.state, last.bound_to) == ("Conflict", entry.bound_to)
         if not entry.bound_to:
             found.append(_assess_unbound(entry, observed, last, is_serving=is_serving))
-        elif not is_primary or was_conflict:
+        elif not is_primary or _has_wrong_volume(entry, observed, last):
             found.append(_assess_bound_at_standby(entry, observed))
         elif name in selected:
             found.append(_assess_bound_at_primary(entry, observed, last))
+        # Labels that were added by hand are missing after a failover, or after Git has been applied again.
+        elif not is_exempt(observed.claims[name]) and (kept := _assess_bound_at_primary(entry, observed, last)):
+            note = f"it is replicated, but does not match the selector. Label it or, to leave it out, {_OPT_OUT}"
+            found.append(_with_state(kept, kept.state, kept.message or note))
     return [each for each in found if each]
+
+
+def _has_wrong_volume(entry: ClaimStatus, observed: Observed, last: ClaimStatus | None) -> bool:
+    """Return whether a bound PVC at the primary has missed its data, so that its volume must not become the source."""
+    if last is None or is_exempt(observed.claims[entry.name]):
+        return False
+    # A promotion may have bypassed the resource.
+    if last.bound_to:
+        return (last.state, last.bound_to) == ("Conflict", entry.bound_to)
+    # Kubernetes binds a PVC to any available PersistentVolume of its class, without asking the driver.
+    return entry.volume not in ("", observed.find_block_volume(entry.name))
 
 
 def _with_state(entry: ClaimStatus, state: ClaimState, message: str = "") -> ClaimStatus:

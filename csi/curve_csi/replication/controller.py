@@ -11,7 +11,6 @@ from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.replication import claims, resources
 from curve_csi.replication.drills import Drills
 from curve_csi.replication.reconcile import Reconciler
-from curve_csi.spec.labels import CREATOR_LABEL
 from curve_kube.client import Manifest, RestClient
 from curve_kube.leader_election import LeaderElector
 from curve_storage.client.cluster import Cluster
@@ -65,6 +64,7 @@ class ReplicationController:
         self._clock = cluster.clock
         self._namespace = namespace
         self._drivers = drivers
+        self._installation = ""
         self._workers: dict[str, _Worker] = {}
         self._is_busy = False
         self._next_sweep = 0.0
@@ -91,6 +91,8 @@ class ReplicationController:
             await asyncio.sleep(pause if is_healthy else _RECONCILE_SECONDS)
 
     async def _reconcile_all(self) -> None:
+        if not self._installation:
+            self._installation = (await self._api.read(f"/api/v1/namespaces/{self._namespace}"))["metadata"]["uid"]
         found = await self._api.items(resources.replications_path(self._namespace))
         statuses = {each["metadata"]["uid"]: claims.status_of(each) for each in found}
         running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
@@ -101,7 +103,8 @@ class ReplicationController:
             self._next_sweep = now + (_SWEEP_SECONDS if await _attempt(self._sweep(found)) else 6 * _RECONCILE_SECONDS)
         self._owners = owners
         self._workers = {
-            uid: self._workers.get(uid) or _Worker(Reconciler(self._api, self._backend, self._drivers, self._clock))
+            uid: self._workers.get(uid)
+            or _Worker(Reconciler(self._api, self._backend, self._drivers, self._clock, self._installation))
             for uid in statuses
         }
         namespaces, rounds = {each["spec"]["claims"]["namespace"] for each in found}, []
@@ -117,7 +120,7 @@ class ReplicationController:
 
     async def _sweep(self, found: list[Manifest]) -> None:
         """Delete the clones of ended drills, and the replications that this driver has made for deleted resources."""
-        await Drills(self._api, self._backend).sweep(found)
+        await Drills(self._api, self._backend, self._installation).sweep(found)
         rpc, names = self._backend.backups.replications, {each["metadata"]["name"] for each in found}
         if not (await self._backend.client.backup_locator.Locate(mds.Empty(), timeout=MDS_TIMEOUT)).addresses:
             return
@@ -126,7 +129,7 @@ class ReplicationController:
         except NoBackupStore:
             return
         for each in listed:
-            if each.name not in names and each.standby.labels.get(CREATOR_LABEL) == self._backend.driver:
+            if each.name not in names and each.standby.labels.get(resources.INSTALLATION_LABEL) == self._installation:
                 await rpc.Delete(pb.ReplicationRef(name=each.name))
                 log.info("deleting a replication whose resource is gone; its volumes stay", replication=each.name)
 

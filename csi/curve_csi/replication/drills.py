@@ -26,9 +26,10 @@ DRILL_LABEL = "csi.drill"
 class Drills:
     """Starts, follows and cleans up drills. Every method can be repeated."""
 
-    def __init__(self, api: RestClient, backend: BlockBackend) -> None:
+    def __init__(self, api: RestClient, backend: BlockBackend, installation: str) -> None:
         self._api = api
         self._backend = backend
+        self._installation = installation
 
     async def _find_namespace(self, name: str) -> Manifest | None:
         return await self._api.get(f"/api/v1/namespaces/{path_segment(name)}")
@@ -61,6 +62,7 @@ class Drills:
             raise NotFound(f"the newest point has no snapshot of {volume.key}")
         name = f"{uid}-{volume.volume_id}-{volume.sn}"
         target = self._backend.describe_new(name, 0, pool="", owner="csi", labels={}, encrypted=volume.encrypted)
+        target.labels[resources.INSTALLATION_LABEL] = self._installation
         target.path = f"{DIRECTORY}/{name}"
         source = snapshots_pb2.SnapshotRef(volume=mds.VolumeRef(id=volume.volume_id), sn=volume.sn)
         request = snapshots_pb2.CloneRequest(source=source, target=target)
@@ -97,7 +99,7 @@ class Drills:
         return entry.model_copy(update={"state": "Bound", "bound_to": name, "message": ""})
 
     async def sweep(self, replications: Sequence[Manifest]) -> None:
-        """Delete the waiting clones that none of these resources needs."""
+        """Delete this installation's waiting clones that none of these resources needs."""
         statuses = [claims.status_of(each) for each in replications]
         if any(each.request and each.request.action == "Drill" and each.request.is_running for each in statuses):
             return
@@ -106,5 +108,5 @@ class Drills:
         with suppress(NotFound):
             request = mds.ListDirectoryRequest(path=DIRECTORY)
             for volume in (await self._backend.client.namespace.ListDirectory(request, timeout=MDS_TIMEOUT)).entries:
-                if volume.id not in needed:
+                if volume.id not in needed and volume.labels.get(resources.INSTALLATION_LABEL) == self._installation:
                     await self._backend.delete(volume, purge=True)

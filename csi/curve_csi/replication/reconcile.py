@@ -38,13 +38,16 @@ log = logs.get("curve_csi.replication")
 class Reconciler:
     """Reconciles one resource. All that must survive a restart is in its status or in the service."""
 
-    def __init__(self, api: RestClient, backend: BlockBackend, drivers: Mapping[str, str], clock: Clock) -> None:
+    def __init__(
+        self, api: RestClient, backend: BlockBackend, drivers: Mapping[str, str], clock: Clock, installation: str
+    ) -> None:
         self._api = api
         self._backend = backend
         self._rpc = backend.backups.replications
         self._drivers = drivers
         self._clock = clock
-        self._drills = Drills(api, backend)
+        self._labels = {CREATOR_LABEL: backend.driver, resources.INSTALLATION_LABEL: installation}
+        self._drills = Drills(api, backend, installation)
         self._next_backup_check = 0.0
         self._backups: dict[SharedSource, dict[str, str]] = {}
         """The fields of `ClaimStatus` that the last search for the backup of each source has yielded."""
@@ -175,10 +178,15 @@ class Reconciler:
     async def _find_backup(self, source: SharedSource) -> backups_pb2.Backup:
         """Return the complete backup that has the newest files of a shared volume, or raise NotFound."""
         client = self._backend.backups
-        listed = [] if source.final else await client.list_backups(volume_path=source.path)
+        listed = await client.list_backups(volume_path=source.path)
         found = [each for each in listed if each.cluster_id == source.cluster and each.state == backups_pb2.STATE_DONE]
-        if not found and (named := source.final or source.origin):
-            found = [await client.rpc.Get(backups_pb2.BackupRef(backup=named))]
+        if source.final:
+            # A repeated demotion saves later writes, but can no longer change the description.
+            final = await client.rpc.Get(backups_pb2.BackupRef(backup=source.final))
+            later = [each for each in found if each.name.startswith("final-") and each.created_ms > final.created_ms]
+            found = [final, *later]
+        elif not found and source.origin:
+            found = [await client.rpc.Get(backups_pb2.BackupRef(backup=source.origin))]
         if not found or found[-1].state != backups_pb2.STATE_DONE:
             raise NotFound(
                 "it is a shared PVC without a backup, so it cannot fail over",
@@ -198,7 +206,7 @@ class Reconciler:
                 await self._api.delete(resources.volume_path(volume["metadata"]["name"]), volume["metadata"]["uid"])
 
     def _standby_spec(self, spec: Manifest, observed: Observed) -> pb.StandbySpec:
-        standby = pb.StandbySpec(owner="csi", labels={CREATOR_LABEL: self._backend.driver})
+        standby = pb.StandbySpec(owner="csi", labels=self._labels)
         if name := spec.get("storageClassName"):
             if problem := claims.check_class(name, "block", observed):
                 raise InvalidArgument(problem, where="spec.storageClassName", todo="Choose another class")
@@ -211,8 +219,11 @@ class Reconciler:
         """Pass the settings and the PVCs to the service. This never changes the role."""
         change = _describe_group(site, entries, {})
         change.interval_seconds = spec["intervalSeconds"]
-        change.standby.CopyFrom(self._standby_spec(spec, observed))
-        await self._rpc.Apply(change)
+        try:
+            change.standby.CopyFrom(self._standby_spec(spec, observed))
+        # A wrong class must not keep new PVCs from being replicated.
+        finally:
+            await self._rpc.Apply(change)
 
     async def _advance(
         self, spec: Manifest, site: pb.Replication, status: SiteStatus, request: Request, observed: Observed
@@ -235,7 +246,10 @@ class Reconciler:
             return _with_request(status, request, state="Done", message="")
         if request.action == "Demote":
             shared = [each.name for each in status.claims if each.shared and observed.find_directory(each.name)]
-            backups = {name: await self._back_up(namespace, name, request, observed) for name in shared}
+            is_final = not request.force and site.peer_role != pb.ROLE_PRIMARY
+            backups = {
+                name: await self._back_up(namespace, name, request, observed, is_final=is_final) for name in shared
+            }
             request = request.model_copy(update={"backups": {name: each.id for name, each in backups.items()}})
             for name, each in backups.items():
                 if each.state != backups_pb2.STATE_DONE:
@@ -259,18 +273,20 @@ class Reconciler:
                     found[name] = pod["metadata"]["name"]
         return found
 
-    async def _back_up(self, namespace: str, name: str, request: Request, observed: Observed) -> backups_pb2.Backup:
+    async def _back_up(
+        self, namespace: str, name: str, request: Request, observed: Observed, *, is_final: bool
+    ) -> backups_pb2.Backup:
         """Start or find a demotion's backup of a shared PVC. Raises FailedPrecondition if it has failed."""
         rpc = self._backend.backups.rpc
         if name in request.backups:
             backup: backups_pb2.Backup = await rpc.Get(backups_pb2.BackupRef(backup=request.backups[name]))
         else:
-            kind = "diverged" if request.force else "final"
+            kind = "final" if is_final else "diverged"
             create = backups_pb2.CreateBackupRequest(
                 directory=observed.find_directory(name), name=f"{kind}-{request.id}"
             )
             # With these labels, `kubectl curve restore` would take abandoned files for the newest ones.
-            if not request.force:
+            if is_final:
                 uid = (await self._api.read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]
                 create.labels.update({**labels_of(observed.claims[name]), NAMESPACE_UID_LABEL: uid})
             backup = await rpc.Create(create)

@@ -69,7 +69,7 @@ def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[Cl
     if site.peer_role != pb.ROLE_STANDBY:
         return "wait", "the other site has not been demoted. Demote it first or, if it is lost, use --force"
     for each in claims:
-        if each.shared and each.state != "Bound" and not (each.backup and each.backup == each.shared.final):
+        if each.shared and each.state != "Bound" and not (each.backup and each.shared.final):
             return "wait", (
                 f"the other site has left no final backup of the shared PVC {each.name}. Promote that site and demote "
                 "it again with `kubectl curve replication`, or use --force to lose the files since the latest backup"
@@ -77,19 +77,32 @@ def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[Cl
     return "act", ""
 
 
+def _check_handover(site: pb.Replication, claims: Sequence[ClaimStatus]) -> str:
+    """Return why the other site could not take over from this primary, or ""."""
+    if site.peer_role != pb.ROLE_STANDBY:
+        return "the other site is not a standby, so it cannot take over. Set it up, or demote it first"
+    if not any(each.volume for each in claims):
+        return "the replication has no block PVC. If they were deleted with the application, recover them first"
+    # Without a point, neither site could be promoted afterwards.
+    if not site.HasField("last_point"):
+        return "the first copy has not reached the other site. Wait for the phase Replicating"
+    return ""
+
+
 def _check_demotion(
     request: Request, site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
 ) -> tuple[Step, str]:
+    bound = [each for each in claims if each.bound_to]
     is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
     if request.force:
         if is_working and site.peer_role != pb.ROLE_PRIMARY:
             return "wait", "the other site is not primary. Check the kubeconfig context, or omit --force"
     elif site.phase == pb.PHASE_SUPERSEDED:
         return "fail", "the other site has been promoted since. Use --force, which keeps the newer writes in snapshots"
-    elif site.role == site.desired_role == pb.ROLE_PRIMARY and site.peer_role != pb.ROLE_STANDBY:
-        return "wait", "the other site is not a standby, so it cannot take over. Set it up, or demote it first"
-    elif problems := describe_problems(claims, "Unsupported"):
+    elif site.role == pb.ROLE_PRIMARY and (problems := describe_problems(bound, "Unsupported", "Conflict")):
         return "fail", problems
+    elif site.role == site.desired_role == pb.ROLE_PRIMARY and (reason := _check_handover(site, claims)):
+        return "wait", reason
     # A forced demotion fences block volumes, but nothing can fence a shared PVC. Running pods at the site that was
     # promoted last suggest that the command was meant for the other one.
     must_stop_all = is_working if request.force else site.role == pb.ROLE_PRIMARY

@@ -10,6 +10,12 @@ from curve_kube.replication import AWAITS_REPLICA
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
 
+INSTALLATION_LABEL = "csi.installation"
+"""The UID of the driver's namespace, on what its sweep may delete.
+
+Drivers of the same name in several Kubernetes clusters may share a Curve cluster, and each sees only its own resources.
+"""
+
 
 def replications_path(namespace: str) -> str:
     return f"/apis/operator.curve.io/v1/namespaces/{namespace}/curvereplications"

@@ -205,7 +205,7 @@ POD = {"data": "db-0"}
         ("Promote force", STANDBY, changed(BLOCK, state="Releasing", message="why"), {}, "wait"),
         ("Demote", PRIMARY, BLOCK, {}, "act"),
         ("Demote", PRIMARY, BLOCK, POD, "wait"),
-        ("Demote", PRIMARY, changed(BLOCK, state="Unsupported", message="why"), {}, "fail"),
+        ("Demote", PRIMARY, changed(BLOCK, state="Unsupported", bound_to="pv", message="why"), {}, "fail"),
         ("Demote", site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY), BLOCK, {}, "wait"),
         ("Demote", SUPERSEDED, BLOCK, {}, "fail"),
         ("Demote force", PRIMARY, BLOCK, {}, "wait"),
@@ -234,3 +234,37 @@ def test_only_a_promotion_finishes_while_the_bucket_is_down(action: Any, expecte
 def test_demotion_fails_if_a_pod_uses_a_shared_claim_after_its_backup() -> None:
     request = Request(id="1", action="Demote", state="Applied", backups={"data": "last"})
     assert [requests.decide(request, STANDBY, [OURS], pods, 0)[0] for pods in ({}, POD)] == ["finish", "fail"]
+
+
+@pytest.mark.parametrize(
+    ("replication", "entry", "text"),
+    [
+        (pb.Replication(role=PRIMARY.role, desired_role=PRIMARY.role, peer_role=STANDBY.role), BLOCK, "first copy"),
+        (PRIMARY, OURS, "no block PVC"),
+        (PRIMARY, changed(BLOCK, state="Conflict", bound_to="pv", message="other data"), "other data"),
+    ],
+)
+def test_planned_move_does_not_begin_if_the_other_site_cannot_get_the_data(
+    replication: pb.Replication, entry: ClaimStatus, text: str
+) -> None:
+    request = Request(id="1", action="Demote", state="Preparing")
+    step, reason = requests.decide(request, replication, [entry], {}, requests.WAIT_SECONDS + 1)
+    assert step == "fail" and text in reason
+
+
+@pytest.mark.parametrize(("data", "handle"), [(REPLICA, REPLICA.csi_id), (OURS, OUR_DIRECTORY)])
+def test_claim_that_lacks_the_selected_labels_stays_replicated_until_a_person_exempts_it(
+    data: Any, handle: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(SPEC, "claims", {"namespace": "shop", "selector": {"matchLabels": {"replicate": "yes"}}})
+    entry = assess("Primary", data, handle=handle)
+    assert entry and entry.state == "Bound" and "selector" in entry.message
+    assert assess("Primary", data, pvc(bound=True, mark="false"), handle, last=entry) is None
+
+
+def test_spare_persistent_volume_does_not_replace_the_replica_after_a_promotion() -> None:
+    entry = assess("Primary", REPLICA, handle=OTHER_VOLUME, last=BLOCK)
+    assert (entry.state, entry.volume) == ("Conflict", REPLICA.csi_id)
+    assert assess("Primary", REPLICA, pvc(bound=True, mark="false"), OTHER_VOLUME, last=entry).volume == OTHER_VOLUME
+    replaced = changed(BLOCK, state="Bound", bound_to="old")
+    assert assess("Primary", REPLICA, handle=OTHER_VOLUME, last=replaced).volume == OTHER_VOLUME

@@ -1,0 +1,117 @@
+"""Test what rounds of the replication controller ask of a Curve cluster, given fixed replies."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from curve_csi.replication import claims
+from curve_csi.replication.controller import ReplicationController
+from curve_kube.replication import Request, SiteStatus
+from curve_storage.clock import SystemClock
+from curve_storage.proto import backups_pb2
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import replications_pb2 as pb
+from tests.unit.csi.test_replication import (
+    FINAL,
+    OTHER_VOLUME,
+    OUR_DIRECTORY,
+    PRIMARY,
+    SPEC,
+    STANDBY,
+    SUCCESSOR,
+    THEIRS,
+    pvc,
+)
+
+
+class Kubernetes:
+    """An API server with a CurveReplication and, if there is a `handle`, a bound PVC. All namespaces have `uid`."""
+
+    def __init__(self, uid: str = "ours", handle: str = "", request: Request | None = None, **spec: Any) -> None:
+        metadata = {"name": "shop", "namespace": "curve", "uid": "shop", "generation": 1}
+        status = SiteStatus(request=request).model_dump(by_alias=True)
+        self.replications = [{"metadata": metadata, "spec": SPEC | {"intervalSeconds": 60} | spec, "status": status}]
+        self._uid = uid
+        self._handle = handle
+
+    async def items(self, path: str, **query: Any) -> list[Any]:
+        if path.endswith("/curvereplications"):
+            return self.replications
+        return [pvc(bound=True)] if self._handle and path.endswith("/shop/persistentvolumeclaims") else []
+
+    async def get(self, path: str) -> dict[str, Any]:
+        source = {"driver": "fs" if "/" in self._handle else "block", "volumeHandle": self._handle}
+        return {"spec": {"csi": source}} if "/persistentvolumes/" in path else {"metadata": {"uid": self._uid}}
+
+    read = get
+
+    async def call(self, method: str, path: str, body: dict[str, Any]) -> None:
+        self.replications = [body]
+
+
+def create_stubs(site: pb.Replication, **fields: Any) -> AsyncMock:
+    """Return the gRPC stubs of a Curve cluster that has one replication."""
+    stubs, replication = AsyncMock(), pb.Replication(name="shop", **fields)
+    replication.MergeFrom(site)
+    stubs.admin.GetStatus.return_value.cluster_id = "here"
+    stubs.namespace.GetVolume.return_value.volume = mds.Volume(id=1)
+    stubs.snapshots.Clone.return_value.volume = mds.Volume(id=2)
+    stubs.replications.Get.return_value = replication
+    stubs.replications.List.return_value.replications = [replication]
+    stubs.list_backups.return_value = []
+    return stubs
+
+
+async def run_round(api: Any, stubs: AsyncMock) -> None:
+    cluster = Mock(mds=stubs, clock=SystemClock(), config=Mock(tls=None))
+    controller = ReplicationController(api, cluster, "curve", {"block": "block", "fs": "fs"})
+    controller._backend.backups = stubs
+    await controller._reconcile_all()
+
+
+def backup(name: str, backup_id: str, created_ms: int) -> backups_pb2.Backup:
+    state = backups_pb2.STATE_DONE
+    return backups_pb2.Backup(id=backup_id, name=name, created_ms=created_ms, cluster_id="there", state=state)
+
+
+@pytest.mark.parametrize(("uid", "deletions"), [("ours", 1), ("theirs", 0)])
+async def test_sweep_spares_another_kubernetes_cluster_that_uses_the_same_storage(uid: str, deletions: int) -> None:
+    stubs = create_stubs(STANDBY, volumes=[{"key": "data", "volume_id": 1, "sn": 1}])
+    await run_round(Kubernetes(request=Request(id="1", action="Drill", namespace="test", state="Preparing")), stubs)
+    stubs.replications.Get.return_value.standby.CopyFrom(stubs.replications.Apply.call_args.args[0].standby)
+    clone = mds.Volume(id=2, labels=stubs.snapshots.Clone.call_args.args[0].target.labels)
+    stubs.namespace.ListDirectory.return_value.entries = [clone]
+
+    api = Kubernetes(uid)
+    api.replications.clear()
+    await run_round(api, stubs)
+    assert (stubs.replications.Delete.call_count, stubs.namespace.DeleteVolume.call_count) == (deletions, deletions)
+
+
+async def test_missing_class_for_the_standby_does_not_keep_new_claims_out_of_a_primary() -> None:
+    api, stubs = Kubernetes(handle=OTHER_VOLUME, storageClassName="gone"), create_stubs(PRIMARY)
+    await run_round(api, stubs)
+    assert [each.key for call in stubs.replications.Apply.call_args_list for each in call.args[0].volumes] == ["data"]
+    assert "no StorageClass 'gone'" in claims.status_of(api.replications[0]).message
+
+
+async def test_promotion_restores_the_backup_of_a_repeated_demotion() -> None:
+    api = Kubernetes(request=Request(id="1", action="Promote", state="Preparing"))
+    stubs = create_stubs(SUCCESSOR, description=claims.encode_shared([FINAL], {}))
+    stubs.rpc.Get.return_value = first = backup("final-1", "last", 1)
+    stubs.list_backups.return_value = [first, backup("final-2", "repeated", 2), backup("diverged-3", "abandoned", 3)]
+    await run_round(api, stubs)
+    status = claims.status_of(api.replications[0])
+    assert (status.claims[0].backup, status.request.state) == ("repeated", "Applied")
+
+
+async def test_demotion_that_is_repeated_after_the_move_does_not_pass_outdated_files_as_the_newest() -> None:
+    api = Kubernetes(handle=OUR_DIRECTORY, request=Request(id="1", action="Demote", state="Preparing"))
+    stubs = create_stubs(STANDBY, description=claims.encode_shared([THEIRS], {}))
+    stubs.rpc.Create.return_value = backup("", "new", 1)
+    await run_round(api, stubs)
+    (created,) = stubs.rpc.Create.call_args.args
+    assert (created.name, dict(created.labels)) == ("diverged-1", {})
