@@ -38,6 +38,7 @@ class SharedStore:
         self._context = context
         self._store = store
         self._is_prepared = False
+        self._abandoned_at = context.clock.monotonic()
         self._accepted: Sealer | None = None
         self._slots = TransferSlots(2 * context.config.parallel_chunks)
         self._rate_limit = TokenBucket(context.config.bytes_per_second, context.clock.monotonic())
@@ -82,8 +83,16 @@ class SharedStore:
         if self._accepted is None or self._accepted != self._context.repository.sealer:
             self._accepted = await self._context.get_accepted_sealer()
         stored = await asyncio.to_thread(format.seal, value, path, self._accepted)
-        await within(timeout, store.put(path, stored), store.where)
+        try:
+            await within(timeout, store.put(path, stored), store.where)
+        except BaseException:
+            self._abandoned_at = self._context.clock.monotonic()
+            raise
         return len(stored)
+
+    async def wait_for_late_writes(self) -> None:
+        """Give a write that was abandoned, by this instance or by the previous one, time to reach the store."""
+        await asyncio.sleep(max(0.0, self._abandoned_at + _STATE_TIMEOUT_SECONDS - self._context.clock.monotonic()))
 
     async def delete(self, paths: Iterable[str]) -> None:
         store = await self.open()
@@ -177,6 +186,7 @@ class Bucket:
 
     async def clear(self) -> None:
         """Delete all objects of this site."""
+        await self.store.wait_for_late_writes()
         await self.store.delete([f"{self._states}/{self._own}"])
         self.forget_listing()
         await self.keep_only(None)
