@@ -80,7 +80,7 @@ def standby_values(first: dict[str, Any], node: str) -> dict[str, Any]:
         **dict.fromkeys(("node", "volumehost", "keeper"), placed),
     }
     cluster = {"spec": spec, "filesystem": {"enabled": False}}
-    return merged(example, {"image": first["image"], "cluster": cluster, "csi": csi})
+    return dict(merged(example, {"image": first["image"], "cluster": cluster, "csi": csi}))
 
 
 def remove_standby(box: KubeCluster) -> None:
