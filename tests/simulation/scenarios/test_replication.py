@@ -638,3 +638,152 @@ def test_primary_gives_up_its_points_before_they_block_writes(monkeypatch: pytes
         b.world.chunkservers[0].enlarge(40)
         b.wait_for_point(data="...a", log="a.az")
         assert not b.status().diverged
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_failover_during_a_second_full_copy_rewrites_only_what_was_copied() -> None:
+    async def list_rewritten(path: str, base_sn: int) -> list[int]:
+        await b.admin.snapshot(f"{path}@now")
+        async with aclosing(await b.admin.reader(f"{path}@now")) as reader:
+            return [offset async for offset, _ in reader.extents(base_sn)]
+
+    with replicating() as (a, b):
+        lose_points(a)
+        refused = withhold_last_object(b)
+        a.start()
+        b.until(lambda: refused)
+        b.promote(force=True)
+        assert b.read() == FIRST
+        assert max(b.do(list_rewritten(b.path("data"), b.status().volumes[0].sn))) < GiB
+
+
+def lose_points(site: Site) -> None:
+    """Stop the service, and delete all snapshots."""
+    site.stop()
+    for name in site.snapshots():
+        site.do(site.admin.delete(name))
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_second_full_copy_removes_what_was_trimmed() -> None:
+    with replicating() as (a, b):
+        lose_points(a)
+        for path, offset, length in (("/data", 0, BLOCK_SIZE), ("/data", GiB, GiB), ("/log", 0, 2 * GiB)):
+            device = a.do(a.admin.open(path))
+            a.do(device.discard(offset, length))
+            a.do(device.close())
+        a.start()
+        b.wait_for_point(data=".aa.", log="....")
+
+
+@slow
+def test_standby_keeps_its_last_point_when_somebody_deletes_a_snapshot_of_it() -> None:
+    with replicating(interval=3600) as (a, b):
+        write_at_once(a, SECOND)
+        b.wait_for_point(**SECOND)
+        b.store.away = True
+        b.do(b.admin.delete(f"{b.path('log')}@{b.status().last_point.snapshot}"))
+        b.promote(force=True)
+        assert b.read() == SECOND
+
+
+@slow
+def test_points_that_take_no_space_survive_an_outage_on_a_nearly_full_disk() -> None:
+    with replicating() as (a, b):
+        b.stop()
+        a.do(a.admin.create("/neighbour", "...."))
+        fill(a, "/neighbour", range(32))
+        a.sleep(20)
+        [disk] = a.call(a.admin.mds.topology.ListChunkServers, mds_pb2.ListChunkServersRequest()).chunkservers
+        assert disk.used > 0.9 * disk.capacity
+        assert a.read_point() == FIRST
+
+
+@slow
+def test_points_do_not_block_the_writes_of_a_volume_that_has_left() -> None:
+    with replicating() as (a, b):
+        fill(a, "/data", range(19))
+        a.write(log="...z")
+        b.wait_for_point(data="fafa", log="a.az")
+        b.stop()
+        a.sleep(4)
+        a.do(a.admin.create("/new", "...."))
+        a.apply(0, "new")
+        device = a.do(a.admin.open("/data"))
+        a.do(device.discard(0, GiB))
+        for chunk in range(19, 34):
+            a.do(device.write(chunk * CHUNK_SIZE, b"g" * BLOCK_SIZE))
+        a.until(lambda: not a.snapshots(), 25)
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_offer_whose_objects_are_all_unreadable_is_repaired_in_few_rounds() -> None:
+    """This happens when the key of an offer is retired before the standby has received it."""
+    with replicating(interval=3600) as (a, b):
+        b.stop()
+        written = scatter(a, 30)
+        write_at_once(a, SECOND)
+        a.until(lambda: len(a.data_objects()) >= 35)
+        a.sleep(1)
+        a.store.objects.update(dict.fromkeys(a.data_objects(), b"junk"))
+        b.start()
+        b.until(lambda: b.read_point() == SECOND, 30, 1)
+        assert written.items() <= dump(b).items()
+
+
+@slow
+def test_clock_that_jumps_ahead_deletes_no_points() -> None:
+    with replicating(interval=3600) as (a, b):
+        a.do(a.admin.create("/neighbour", "...."))
+        fill(a, "/neighbour", range(31))
+        a.do(a.admin.open("/data"))
+        a.service.process.wall_offset += 86400
+        a.sleep(15)
+        assert a.read_point() == b.read_point() == FIRST
+
+
+@slow
+def test_point_that_completes_during_a_forced_promotion_is_not_lost() -> None:
+    """The other site takes a point that this one holds for received, and so keeps no diverged snapshot of it."""
+
+    def hang_at_snapshot(loop: Any, address: str, method: str, *arguments: Any) -> Any:
+        if method.endswith("Snapshots/Create"):
+            b.store.away, b.world.rpc.call = True, call
+            disk.hang(True)
+            b.world.scheduler.later(0.7, lambda: disk.hang(False))
+        return call(loop, address, method, *arguments)
+
+    with replicating(interval=3600) as (a, b):
+        call, disk = b.world.rpc.call, b.world.chunkservers[0].process
+        b.world.rpc.call = hang_at_snapshot
+        a.write(**SECOND)
+        a.apply(pb.ROLE_STANDBY)
+        b.until(lambda: b.store.away, pause=0.02)
+        b.sleep(0.05)
+        b.promote(force=True)
+        b.store.away = False
+        a.until(lambda: b.status().last_point.snapshot.startswith("replication-shop-3"), 30)
+        assert (a.read_point(), b.read()) == (SECOND, SECOND)
+
+
+@slow
+def test_clone_is_replicated_across_its_own_snapshots_and_the_deletion_of_its_source() -> None:
+    with replicating() as (a, b):
+        a.do(a.admin.create("/source", "ssss"))
+        a.do(a.admin.clone("/source", "/data2"))
+        a.apply(0, "data2")
+        b.wait_for_point(data2="ssss")
+        a.stop()
+        device = a.do(a.admin.open("/data2"))
+        a.do(device.discard(GiB, GiB))
+        a.do(a.admin.snapshot("/data2@mine"))
+        a.do(device.write(0, b"x" * BLOCK_SIZE))
+        a.do(device.close())
+        for name in ("/data2@mine", "/source"):
+            a.do(a.admin.delete(name))
+        a.sleep(10)
+        a.start()
+        b.wait_for_point(data2="xss.")

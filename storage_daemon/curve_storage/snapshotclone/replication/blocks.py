@@ -79,6 +79,13 @@ async def write(volume: BlockVolume, extents: Sequence[Extent]) -> None:
         await gather_or_cancel(_write_one(volume, each) for each in extents[first : first + _CONCURRENT_WRITES])
 
 
+def find_gaps(extents: Sequence[Extent], start: int, end: int) -> list[Extent]:
+    """Return discards for the parts from `start` to `end` that the ordered `extents` do not cover."""
+    starts = [start, *(each.offset + each.length for each in extents)]
+    ends = [*(each.offset for each in extents), end]
+    return [Extent(first, last - first, b"") for first, last in zip(starts, ends, strict=True) if first < last]
+
+
 async def _write_one(volume: BlockVolume, extent: Extent) -> None:
     loop = asyncio.get_running_loop()
     outcome: asyncio.Future[BaseException | None] = loop.create_future()

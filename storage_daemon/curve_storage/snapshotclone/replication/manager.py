@@ -255,16 +255,21 @@ class ReplicationManager:
 
     async def _check_space(self) -> None:
         """Make each primary delete its points before they can block the writes of applications."""
-        runners = {
-            member.volume_id: runner
+        # A volume that has left is still in the older points, and may have joined another replication.
+        members = [
+            (member.volume_id, runner)
             for runner in self._runners.values()
             if runner.local.record.settings.role == "primary"
-            for member in runner.local.record.active.values()
-        }
-        for volume_id, disk in (await supervisor.find_short_disks(self._context, list(runners))).items():
-            runner = runners[volume_id]
-            is_late = runner.age_seconds > _LATE_INTERVALS * runner.local.record.settings.interval_seconds
-            if disk.is_volume_at_risk or disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL):
+            for member in runner.local.record.members
+            if not member.has_left or any(member.uid in each.snapshots for each in runner.local.points.values())
+        ]
+        disks = await supervisor.find_short_disks(self._context, [volume_id for volume_id, _ in members])
+        for volume_id, runner in members:
+            if (disk := disks.get(volume_id)) is None:
+                continue
+            is_late = runner.idle_intervals > _LATE_INTERVALS
+            is_short = disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL)
+            if disk.is_volume_at_risk or (is_short and await self._takes_space(volume_id)):
                 was_short = runner.is_short_of_space
                 runner.report_shortage(
                     f"the primary has deleted its points to protect its applications, because chunkserver {disk.id} "
@@ -276,6 +281,14 @@ class ReplicationManager:
                         if self._runners.get(runner.local.name) is runner:
                             await self._stop(runner.local.name)
                             self._start(runner)
+
+    async def _takes_space(self, volume_id: int) -> bool:
+        """Return whether a volume's snapshots may hold space. Deleting others would cost a full copy for nothing."""
+        try:
+            volume = await self._context.get_volume(mds_pb2.VolumeRef(id=volume_id))
+        except NotFound:
+            return False
+        return bool(volume.open_sessions or volume.space.held)
 
 
 def _not_found(name: str) -> NotFound:

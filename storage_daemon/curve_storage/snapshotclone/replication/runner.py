@@ -85,6 +85,11 @@ class Runner:
         return max(self._clock.wall() - since_ms / 1000, self._since(self._last_point_at))
 
     @property
+    def idle_intervals(self) -> float:
+        """For how many intervals this instance has seen no new point reach the standby."""
+        return self._since(self._last_point_at) / self.local.record.settings.interval_seconds
+
+    @property
     def problem(self) -> str:
         """Why this site has been unable to work for some time, or an empty string."""
         if self.is_short_of_space:
@@ -209,6 +214,7 @@ class Runner:
         if self._since(self._observed_at) >= (_OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5):
             await local.observe()
             await local.synchronize()
+            await local.retake_last_point()
             self._observed_at = self._clock.monotonic()
         received = [each for each in local.points if each.author != settings.id]
         acknowledged = [each for each in local.points if self.peer and each in self.peer.points]
@@ -240,7 +246,8 @@ class Runner:
             case decide.Send():
                 self._check_store()
                 self.transfer = Transfer(local, self.bucket, self._transfer_state, self._note_progress)
-                self._offer = await self.transfer.send(action)
+                was_repaired = bool(self._offer and self._offer.repaired)
+                self._offer = await self.transfer.send(action, was_repaired=was_repaired)
             case decide.Publish(state):
                 await self._publish(state)
             case decide.Receive(offer):
@@ -259,6 +266,11 @@ class Runner:
                 await local.save(local.record.with_settings(is_forced=False, preserved=preserved))
             case decide.Promote(point, term):
                 await local.return_to(local.points[point])
+                # The MDS may have completed an interrupted snapshot meanwhile. The other site would take that point for
+                # received, so it is the one to continue from. No further one can complete now.
+                await local.observe()
+                if max(local.points, default=None) != point:
+                    return
                 await local.retire_others(local.points[point].snapshots)
                 await local.save(local.record.with_role("primary").with_settings(term=term, is_forced=False))
                 self._taken_at, self._damage = -math.inf, None

@@ -17,7 +17,7 @@ from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.decide import Send
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
-from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point, make_partial
+from curve_storage.snapshotclone.replication.volumes import EMPTY, LocalVolumes, Point, make_partial
 from curve_storage.snapshotclone.repository import UNREADABLE
 from curve_storage.snapshotclone.slots import TransferState
 
@@ -58,8 +58,12 @@ class Transfer:
 
     # ---- Sending
 
-    async def send(self, order: Send) -> Offer:
-        """Upload the objects that the store lacks or that are damaged, and return their offer."""
+    async def send(self, order: Send, *, was_repaired: bool) -> Offer:
+        """Upload the objects that the store lacks or that are damaged, and return their offer.
+
+        Further damage to an offer that `was_repaired` replaces the rest of that volume's objects, because a cause such
+        as a retired key affects them all.
+        """
         local, damage, offer_id = self._local, order.damage, format.derive_id(order.point, order.base)
         point, bases = local.points[order.point], local.points[order.base].snapshots if order.base else {}
         if damage:
@@ -76,6 +80,7 @@ class Transfer:
             start = damage.offset if damage and damage.uid == uid and damage.offset < snapshot.size else None
             if start is not None:
                 stored.pop(format.changes_name(offer_id, uid, start), None)
+            intact = {} if was_repaired and start is not None else stored
             return OfferedVolume(
                 uid=uid,
                 key=key,
@@ -85,7 +90,7 @@ class Transfer:
                 encrypted=snapshot.encrypted,
                 sector_size=512 if snapshot.sector_size == 512 else 4096,
                 is_full=not base_sn,
-                has_changes=await self._upload(offer_id, uid, snapshot, base_sn, start or 0, stored),
+                has_changes=await self._upload(offer_id, uid, snapshot, base_sn, start or 0, intact),
             )
 
         volumes = await gather_or_cancel(send_volume(*each) for each in point.snapshots.items())
@@ -156,9 +161,13 @@ class Transfer:
         local = self._local
         if local.content(member) == str(offer.point):
             return
+        # A full copy replaces old data as it advances. If it emptied the volume first, a failover would have to write
+        # all of the last point again, for which there may be neither time nor room.
+        is_replacing = offered.is_full and offered.has_changes and local.content(member) != EMPTY
         if (offset := local.find_progress(member, offer.id)) is None:
-            async with self._bucket.store.hold_slot(self._state):
-                await local.revert(member, base)
+            if not is_replacing:
+                async with self._bucket.store.hold_slot(self._state):
+                    await local.revert(member, base)
             offset = 0
         while offered.has_changes and offset < offered.size:
             async with local.open_for_writing(member, make_partial(offer.id, offset)) as volume:
@@ -173,6 +182,9 @@ class Transfer:
                             raise
                         self._bucket.store.charge(size := sum(len(each.data) for each in changes.extents))
                         await blocks.write(volume, changes.extents)
+                        if is_replacing:
+                            end = volume.size if changes.end == offered.size else changes.end
+                            await blocks.write(volume, blocks.find_gaps(changes.extents, offset, end))
                         offset = changes.end
                         # The data must not outlast the slot, which is what limits the memory.
                         del changes

@@ -5,6 +5,7 @@ A point is a group of snapshots with a label. What a standby volume contains is 
 
 - a point, or `empty`: exactly that.
 - `OFFER+OFFSET+NONCE`: the offer's base, with all of its changes before the offset and possibly some later ones.
+  During a full copy, anything may follow the offset.
 - `reverting+0+NONCE`: anything.
 
 The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The name
@@ -246,6 +247,15 @@ class LocalVolumes:
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
         await self._take(self.snapshot_name(point), members, labels, str(point) if is_held else "")
 
+    async def retake_last_point(self) -> None:
+        """Take the last point again if somebody has deleted a snapshot of it, and the volumes still equal it."""
+        last, members = self.record.last_point, self.record.active.values()
+        if last is None or last.id in self.points or self.record.settings.role != "standby":
+            return
+        if set(map(self.content, members)) == {str(last.id)}:
+            await self.take_point(last.id, last.taken_ms, members, is_held=True)
+            await self.observe()
+
     async def preserve(self, point: Point) -> None:
         """Keep the content of a point in snapshots that only a person deletes."""
         if members := await self.return_to(point):
@@ -402,6 +412,7 @@ class LocalVolumes:
                 await self.return_to(self.points[max(self.points)])
             await self.retire_others(())
         await self.release(self.record.members)
+        await self.observe()
         await self.delete_points(self.points)
         await self.save(self.record.with_members(*(replace(each, has_left=True) for each in self.record.members)))
         await self.synchronize()
