@@ -1,7 +1,7 @@
 """The attachments with which a replication keeps nodes away from its standby volumes.
 
 A standby volume is attached to a *holder*, whose name takes the place of a node's. Only a request that names the holder
-can take the volume over, release it or take a snapshot of it, because it may contain half of a point.
+can take the volume over, release it, roll it back or take a snapshot of it, because it may contain half of a point.
 """
 
 from __future__ import annotations

@@ -488,8 +488,11 @@ class RollbackRequest(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """If it is not empty and equals that of the volume's last rollback, nothing changes."""
+    holder: _builtins.str
+    """Required for a standby volume: the holder to which it is attached, and stays attached."""
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRef: ...
     def __init__(
@@ -497,10 +500,11 @@ class RollbackRequest(_message.Message):
         *,
         snapshot: Global___SnapshotRef | None = ...,
         request_id: _builtins.str = ...,
+        holder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

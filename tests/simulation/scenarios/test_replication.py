@@ -787,3 +787,26 @@ def test_clone_is_replicated_across_its_own_snapshots_and_the_deletion_of_its_so
         a.sleep(10)
         a.start()
         b.wait_for_point(data2="xss.")
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_full_standby_fails_over_after_half_of_a_point_with_a_trim(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "SPACE_PAUSE_SECONDS", 20.0)
+    with replicating() as (a, b):
+        b.do(b.admin.create("/neighbour", "...."))
+        fill(b, "/neighbour", range(30))
+        a.stop()
+        device = a.do(a.admin.open("/data"))
+        a.do(device.discard(0, GiB))
+        a.do(device.close())
+        fill(a, "/data", range(5, 20))
+        a.start()
+        a.wait_for(pb.PHASE_FAILING, "the other site reports", 200)
+        b.promote(force=True)
+        assert b.read() == FIRST
+
+        b.do(b.admin.delete("/neighbour"))
+        b.write(data=".b..")
+        a.demote(force=True)
+        a.wait_for_point(data="abaa", log="a.a.")

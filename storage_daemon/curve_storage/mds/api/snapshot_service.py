@@ -171,7 +171,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
     async def Rollback(self, request: pb.RollbackRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         volume, sn = _source(term, request.snapshot)
-        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context)))
+        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context), request.holder))
         return await _volume_reply(term, entry, context)
 
     async def PollFlushes(self, request: pb.PollFlushesRequest, context: Context[Any, Any]) -> pb.PollFlushesReply:

@@ -14,7 +14,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from curve_storage import sector_size
+from curve_storage import sector_size, standby
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import AlreadyExists, FailedPrecondition, FullCopyRequired, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
@@ -205,8 +205,10 @@ class Clones:
         paths.check_size(size, self._context.config, where=target.path)
         return size
 
-    async def rollback(self, volume: int, sn: int, request_id: str, timeout: float) -> EntryRecord:
+    async def rollback(self, volume: int, sn: int, request_id: str, timeout: float, holder: str = "") -> EntryRecord:
         """Replace a volume's contents with those of its snapshot `sn`. Its size and all snapshots are kept.
+
+        A standby volume must be attached to `holder`.
 
         Raises:
             InUse: The volume is attached or open for writing.
@@ -226,7 +228,12 @@ class Clones:
                         where=where,
                         todo="To examine the snapshot, clone it: curve volume clone SOURCE PATH",
                     )
-                self._namespace.check_unused(entry, where)
+                if not standby.is_holder(holder):
+                    self._namespace.check_unused(entry, where)
+                elif entry.attached_node != holder:
+                    raise FailedPrecondition(
+                        f"cannot roll back the volume: it is no longer attached to {holder}", where=where, todo="Retry"
+                    )
                 # Clients that have the volume open know only the old segments, so a new epoch must fence them.
                 entry = replace(
                     entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0,

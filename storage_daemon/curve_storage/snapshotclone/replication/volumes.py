@@ -35,6 +35,7 @@ from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
+from curve_storage.snapshotclone import supervisor
 from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.replication import blocks, records
 from curve_storage.snapshotclone.replication.format import OfferedVolume, PointId
@@ -294,9 +295,26 @@ class LocalVolumes:
     async def return_to(self, point: Point) -> list[Member]:
         """Revert the standby volumes of a point to it, and return their members."""
         members = [each for each in self.record.active.values() if each.uid in point.snapshots and self.content(each)]
+        await self._roll_back_on_full_disks(members, point)
         for first in range(0, len(members), width := self.context.config.parallel_chunks):
             await gather_or_cancel(self.revert(each, point) for each in members[first : first + width])
         return members
+
+    async def _roll_back_on_full_disks(self, members: Sequence[Member], point: Point) -> None:
+        """Roll back the volumes that have no room for `revert`. Their next transfer is as large as a full copy."""
+        changed = {each.volume_id: each for each in members if self.content(each) != str(point.label.id)}
+        for volume_id, disk in (await supervisor.find_short_disks(self.context, list(changed))).items():
+            member = changed[volume_id]
+            snapshot = point.snapshots[member.uid]
+            if disk.used > supervisor.FULL and snapshot.volume_id == volume_id:
+                await self.mark(member, content := make_partial("reverting", 0))
+                request = snapshots_pb2.RollbackRequest(
+                    snapshot=snapshots_pb2.SnapshotRef(volume=VolumeRef(id=volume_id), sn=snapshot.sn),
+                    request_id=content,
+                    holder=standby.make_holder(self.name, content),
+                )
+                await self._mds.snapshots.Rollback(request)
+                await self.mark(member, str(point.label.id))
 
     async def revert(self, member: Member, point: Point | None) -> None:
         """Give a standby volume the content that it has in a point, or make it empty.
