@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import re
 import signal
 import sys
@@ -20,9 +21,9 @@ from pathlib import Path
 from statistics import mean
 
 from bench.block.snapshots import Figure, ratio
-from bench.harness import output
+from bench.harness import block_jobs, output
 from bench.harness import replicated_database as database
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.database_jobs import postgres_server
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.cli.commands.backup import connect_service
@@ -40,20 +41,25 @@ class ReplicationBench:
     """The phases on two running clusters. Each returns the transactions per second."""
 
     def __init__(
-        self, options: argparse.Namespace, sites: list[BenchmarkCluster], client: Callable[..., str], store: Path
+        self,
+        options: argparse.Namespace,
+        sites: list[BenchmarkCluster],
+        client: Callable[..., str],
+        store: Path,
+        report: LogFunction,
     ) -> None:
-        self._options, self._client, self._store = options, client, store
+        self._options, self._client, self._store, self._report = options, client, store, report
         self._primary, self._standby = sites
+        self._baseline_intervals: int = options.baseline_intervals or options.intervals
         self.worst_age = 0.0
         self.points: dict[str, pb.Point] = {}
         self.state_bytes = 0
 
-    def _run_pgbench(self, meanwhile: Callable[[Future[float]], object]) -> float:
+    def _run_pgbench(self, intervals: int, meanwhile: Callable[[Future[float]], object]) -> float:
         def run() -> float:
             arguments = [f"--client={self._options.clients}", f"--time={self._options.interval}"]
             printed = [
-                self._client("pgbench", "--no-vacuum", "--protocol=prepared", *arguments)
-                for _ in range(self._options.intervals)
+                self._client("pgbench", "--no-vacuum", "--protocol=prepared", *arguments) for _ in range(intervals)
             ]
             return mean(float(re.findall(r"^tps = ([\d.]+)", each, re.M)[0]) for each in printed)
 
@@ -61,17 +67,17 @@ class ReplicationBench:
             meanwhile(rate := pool.submit(run))
             return rate.result()
 
-    def prepare(self, report: LogFunction) -> None:
+    def prepare(self) -> None:
         """Give each phase the same start: clean tables, a checkpoint, and no layers left to merge."""
         self._client("psql", "-c", "TRUNCATE pgbench_history", "-c", "VACUUM", "-c", "CHECKPOINT")
         deadline = time.monotonic() + _MERGE_SECONDS
         while any(self._primary.playground.directory.rglob(f"{LAYER_PREFIX}*")):
             if time.monotonic() > deadline:
-                return report("warning: the layers of the previous phase are still being merged")
+                return self._report("warning: the layers of the previous phase are still being merged")
             time.sleep(2)
 
     def alone(self) -> float:
-        return self._run_pgbench(lambda rate: None)
+        return self._run_pgbench(self._baseline_intervals, lambda rate: None)
 
     def with_snapshots(self) -> float:
         config, groups = self._primary.playground.layout().client_file, list[str]()
@@ -91,7 +97,7 @@ class ReplicationBench:
                 delete_oldest()
 
         take()
-        rate = self._run_pgbench(rotate)
+        rate = self._run_pgbench(self._baseline_intervals, rotate)
         delete_oldest()
         return rate
 
@@ -99,12 +105,16 @@ class ReplicationBench:
         database.replicate(self._primary, self._standby, self._options.interval)
         first = database.get_status(self._standby).last_point
         before = database.wait_for(self._standby, lambda status: status.last_point != first)
-        rate = self._run_pgbench(lambda rate: asyncio.run(self._watch(rate, before.last_point)))
+        return self._run_pgbench(
+            self._options.intervals, lambda rate: asyncio.run(self._watch(rate, before.last_point))
+        )
+
+    def end_replication(self) -> None:
+        volumes = database.get_status(self._standby).volumes
         for site in (self._primary, self._standby):
             site.curve("replication", "delete", database.NAME)
-        for volume in before.volumes:
+        for volume in volumes:
             self._standby.curve("volume", "delete", volume.path, "--force")
-        return rate
 
     async def _watch(self, rate: Future[float], point: pb.Point) -> None:
         """Record each point until the first one after pgbench. Its age counts until its successor is seen."""
@@ -113,13 +123,22 @@ class ReplicationBench:
                 await asyncio.sleep(0.5 if time.time() - point.taken_ms / 1000 > self._options.interval - 3 else 2.5)
                 newest = (await client.replications.Get(pb.ReplicationRef(name=database.NAME))).last_point
                 self.worst_age = max(self.worst_age, age := time.time() - point.taken_ms / 1000)
-                # The primary writes its state twice in each round.
+                # The primary writes its state twice for each point.
                 states = 2 * sum(each.stat().st_size for each in self._store.glob(f"{PREFIX}/state-*/*"))
                 self.state_bytes = max(self.state_bytes, states)
                 if is_new := newest != point:
                     point = self.points[newest.snapshot] = newest
+                    sizes = f"{point.uploaded_bytes:,} bytes uploaded for {point.changed_bytes:,} changed"
+                    self._report(f"new point: {sizes}; the previous one was {age:.1f} s old")
                 if rate.done() and (is_new or age > self._options.interval + 300):
                     return
+
+
+def warm_up(cluster: BenchmarkCluster, directory: Path) -> None:
+    """Make the chunkservers create all WAL segments, which would slow the first phase and so flatter the ratios."""
+    size = 128 * MiB
+    block_jobs.fill("fuse", cluster.attach("fuse", 1), size=size, report=directory / "fill.json", passes=passes(size))
+    cluster.remove("fuse")
 
 
 def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -> list[Figure]:
@@ -140,16 +159,23 @@ def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -
             )
             for suffix in ("", "-standby")
         ]
+        warm_up(sites[0], directory)
         data = database.create_database(sites[0], directory, options.gib, options.scale, cleanup)
-        bench = ReplicationBench(options, sites, cleanup.enter_context(postgres_server(data)), store)
+        bench = ReplicationBench(options, sites, cleanup.enter_context(postgres_server(data)), store, report)
         phases = [bench.alone, bench.with_snapshots, bench.with_replication]
+        if options.skip_snapshots:
+            phases.remove(bench.with_snapshots)
         for number in range(options.rounds):
             # Each round starts with another phase, so that a trend favours none.
-            for phase in phases[number % 3 :] + phases[: number % 3]:
-                bench.prepare(report)
-                rates[phase.__name__].append(rate := phase())
-                report(f"pgbench {phase.__name__.replace('_', ' ')}: {rate:,.0f} transactions per second")
-    points, alone = bench.points.values(), mean(rates["alone"])
+            first = number % len(phases)
+            for phase in phases[first:] + phases[:first]:
+                bench.prepare()
+                name = phase.__name__.replace("_", " ")
+                rates[name].append(rate := phase())
+                report(f"pgbench {name}: {rate:,.0f} transactions per second")
+                if phase == bench.with_replication:
+                    bench.end_replication()
+    points, alone = bench.points.values(), mean(rates.pop("alone"))
     excess = [
         max(0, each.uploaded_bytes + bench.state_bytes - _ALLOWANCE_BYTES) / max(1, each.changed_bytes)
         for each in points
@@ -164,12 +190,11 @@ def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -
         ),
         Figure(
             "Worst (uploaded - 64 KiB) / changed",
-            max(excess, default=0),
+            max(excess) if changed else math.inf,
             at_most=1.05,
             detail=f"in total {uploaded / MiB:,.1f} / {changed / MiB:,.1f} MiB",
         ),
-        ratio("pgbench with snapshots / alone", mean(rates["with_snapshots"]), alone, "tps", at_least=0.8),
-        ratio("pgbench with replication / alone", mean(rates["with_replication"]), alone, "tps", at_least=0.8),
+        *(ratio(f"pgbench {name} / alone", mean(each), alone, "tps", at_least=0.8) for name, each in rates.items()),
     ]
 
 
@@ -177,13 +202,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.block.replication", description=__doc__)
     parser.add_argument("--interval", type=int, default=60, help="seconds between two points")
     parser.add_argument("--intervals", type=int, default=10, help="intervals in each phase")
+    parser.add_argument("--baseline-intervals", type=int, help="overrides --intervals in phases without replication")
+    parser.add_argument("--skip-snapshots", action="store_true", help="omit the phase with only snapshots")
     parser.add_argument("--rounds", type=int, default=3, help="how often each phase runs")
     parser.add_argument("--clients", type=int, default=4, help="the clients of pgbench")
     parser.add_argument("--scale", type=int, default=20, help="the scale of pgbench; each unit is about 15 MiB")
     parser.add_argument("--gib", type=int, default=2, help="the size of each of the two volumes")
     parser.add_argument("--dir", type=Path, help="a directory with room for six copies of the database")
     options, report = parser.parse_args(), progress()
-    require("mkfs.xfs")
+    require("fio", "mkfs.xfs")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, report) as directory:
         # PostgreSQL refuses to run as root.
