@@ -20,6 +20,7 @@ from bench.harness.cluster import UP_TIMEOUT, BenchmarkCluster, workspace
 from bench.harness.database_jobs import postgres_server
 from bench.peers.sandbox import command
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.bucket import PREFIX
 from curve_storage.units import GiB
 from tests.integration.playground.backup_harness import Site, image
@@ -71,6 +72,7 @@ def test_commands_move_a_volume_and_take_it_back_by_force(tmp_path: Path) -> Non
         assert b.curve("replication", "list").splitlines()[1].split()[:2] == [name, "standby"]
         with urlopen(f"http://{b.playground.layout().address('snapshotclone.http')}/metrics") as page:
             assert f'curve_replication_diverged_snapshots{{replication="{name}"}} 1.0' in page.read().decode()
+        assert list(tmp_path.glob(f"store/{PREFIX}/state-*/*"))
         for site in (a, b):
             site.curve("replication", "delete", name)
         assert not list(tmp_path.glob(f"store/{PREFIX}/*/*"))
@@ -91,12 +93,14 @@ def kill_under_load(
         while not is_killed.is_set():
             client("pgbench", "--no-vacuum", "--client=2", "--time=10")
 
+    def has_replicated_a_row(status: pb.Replication) -> bool:
+        assert not [each.exception() for each in load if each.done()]
+        return any(at < status.last_point.taken_ms / 1000 for at in [*committed.values()])
+
     with ThreadPoolExecutor() as pool:
         load = [pool.submit(insert), pool.submit(transfer)]
         try:
-            database.wait_for(
-                standby, lambda now: any(at < now.last_point.taken_ms / 1000 for at in [*committed.values()])
-            )
+            database.wait_for(standby, has_replicated_a_row)
             time.sleep(random.uniform(0, 2 * INTERVAL))
             assert not [each.exception() for each in load if each.done()]
             primary.playground.kill_all()
@@ -126,6 +130,7 @@ def test_forced_failover_recovers_every_commit_from_before_the_point() -> None:
                 seconds, status = time.monotonic() - began, database.get_status(standby)
             expected |= {row for row, at in committed.items() if at < status.last_point.taken_ms / 1000}
             print(f"failover {number + 1} took {seconds:.1f} s; {len(expected)} commits must have survived")
+            assert expected & committed.keys(), "the promotion has returned to a point from before this round"
             assert seconds <= 30
 
             primary, standby = standby, primary
