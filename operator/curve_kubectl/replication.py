@@ -281,7 +281,7 @@ def demote(
     context: typer.Context,
     name: NameArgument,
     force: Annotated[
-        bool, typer.Option("--force", help="After a failover: set aside the writes that the other site lacks.")
+        bool, typer.Option("--force", help="After a failover: keep unsent writes in diverged snapshots.")
     ] = False,
     timeout: TimeoutOption = _DAY_SECONDS,
 ) -> None:

@@ -45,7 +45,10 @@ def _list_notes(replication: pb.Replication) -> list[str]:
     return [
         *filter(None, [replication.message]),
         *(f"{each.path} is retained, because {each.key} has left the group" for each in replication.retained),
-        *(f"{each.path}@{each.name} keeps the writes that a forced demotion gave up" for each in replication.diverged),
+        *(
+            f"{each.path}@{each.name} keeps the writes that a forced demotion has abandoned"
+            for each in replication.diverged
+        ),
     ]
 
 
@@ -189,7 +192,7 @@ def demote(
     name: NameArgument,
     force: Annotated[
         bool,
-        typer.Option("--force", help="Fence the nodes, keep the contents in snapshots, and follow the other site."),
+        typer.Option("--force", help="Fence the nodes, take diverged snapshots, and follow the other site."),
     ] = False,
     timeout: TimeoutOption = _TIMEOUT_SECONDS,
     config: ConfigOption = None,

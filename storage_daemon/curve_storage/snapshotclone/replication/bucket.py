@@ -139,7 +139,7 @@ class Bucket:
             raise AlreadyExists(
                 f"a replication has two sites, and the clusters {' and '.join(others[:2])} use this name already",
                 where=store.where,
-                todo="Choose another name, or delete the replication at one of them. If that cluster is lost for good, "
+                todo="Choose another name, or delete the replication at one of them. If that cluster will not return, "
                 f"delete {self._states}/CLUSTER and {self._data('CLUSTER')}/ in the store",
             )
         return None

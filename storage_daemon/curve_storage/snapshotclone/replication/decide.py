@@ -167,7 +167,7 @@ def find_outgoing(own: State, peer: State | None) -> Send | None:
 
 
 def find_incoming(own: State, peer: State | None) -> Offer | None:
-    """Return the other site's offer if it is news to this standby."""
+    """Return the other site's offer if it is newer than this standby's points."""
     offer = peer.offer if peer and own.role == "standby" else None
     return offer if offer and _is_newer(offer.point, own) else None
 
