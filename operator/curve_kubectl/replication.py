@@ -176,6 +176,9 @@ class _Operation:
             manifest["spec"]["storageClassName"] = name
             user.run("create", "--filename=-", stdin=json.dumps(manifest))
             return True
+        wanted = claim["spec"].get("volumeAttributesClassName")
+        if wanted and all(each["metadata"]["name"] != wanted for each in user.get("volumeattributesclasses")):
+            raise NotFound(f"this site has no VolumeAttributesClass {wanted!r}", todo="Create it")
         storage_class = classes.get(claim["spec"].get("storageClassName", ""), {})
         annotations = claim["metadata"].get("annotations", {})
         has_node = restore.SELECTED_NODE in annotations
@@ -196,6 +199,19 @@ class _Operation:
             # That refusal is from before the promotion.
             if message and NOT_PRIMARY not in message:
                 self._report(f"{claim['metadata']['name']}: {message}")
+
+
+def _check_claims_retained(user: Kubectl) -> None:
+    """Raise FailedPrecondition if stopping the application has deleted PVCs, which the final point would lack."""
+    for each in user.get("statefulsets"):
+        spec = each["spec"]
+        deletes = spec.get("persistentVolumeClaimRetentionPolicy", {}).get("whenScaled") == "Delete"
+        if deletes and spec.get("volumeClaimTemplates") and not spec["replicas"]:
+            raise FailedPrecondition(
+                f"cannot demote: the StatefulSet {each['metadata']['name']} was scaled down with `whenScaled: Delete`, "
+                "so it would get empty volumes at the other site",
+                todo="Change that to Retain, recover the PVCs that you need from the trash, and repeat the command",
+            )
 
 
 def _render_claims(out: Console, entries: Sequence[ClaimStatus], point: str | None) -> None:
@@ -290,8 +306,10 @@ def demote(
     Shared PVCs are backed up and then deleted, so that no pod can use their outdated files.
     """
     operation = _Operation(context.obj, name, timeout)
-    status, request = operation.request("Demote", force=force)
     user = Kubectl(context.obj.options, operation.spec["claims"]["namespace"])
+    if not force:
+        _check_claims_retained(user)
+    status, request = operation.request("Demote", force=force)
     for claim, backup in request.backups.items():
         user.run("delete", "pvc", claim, "--ignore-not-found")
         print(f"Deleted the shared PVC {claim}. Its files are in the backup {backup}.")

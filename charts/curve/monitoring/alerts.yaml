@@ -278,6 +278,14 @@ groups:
       summary: The replication {{ $labels.replication }} has had no new point for {{ $value | humanizeDuration
         }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvereplicationlagging
+  - alert: CurveReplicationNotReady
+    expr: max by (curve_cluster, replication) (curve_csi_replication_ready) == 0
+    for: 15m
+    labels:
+      severity: warning
+    annotations:
+      summary: Some PVCs of the replication {{ $labels.replication }} may be unable to fail over.
+      runbook_url: docs/troubleshooting/runbooks.md#curvereplicationnotready
   - alert: CurveReplicationSuperseded
     expr: max by (curve_cluster, replication) (curve_replication_info{phase="Superseded"})
     for: 1m

@@ -33,6 +33,8 @@ class Replica:
     pool: str = ""
     encrypted: bool = False
     persistent_volume: Manifest | None = None
+    had_claim: bool = False
+    """Whether the volume, whose PVC is missing or unbound, has belonged to a PVC at this site."""
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,10 @@ def assess_claims(
         entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
         last = earlier.get(name)
         if not entry.bound_to:
+            # The service keeps listing its last volume, which the reclaim policy Retain lets outlive its PVC.
+            is_deleted = is_primary and before.is_serving and (last is None or last.state == "Bound")
+            if is_deleted and replica and replica.had_claim:
+                continue
             found.append(_assess_unbound(entry, observed, last, is_serving=is_serving))
         elif not is_primary or _has_wrong_volume(entry, observed, last):
             found.append(_assess_bound_at_standby(entry, observed))
@@ -230,6 +236,9 @@ def _has_wrong_volume(entry: ClaimStatus, observed: Observed, last: ClaimStatus 
     if last.bound_to:
         return (last.state, last.bound_to) == ("Conflict", entry.bound_to)
     # Kubernetes binds a PVC to any available PersistentVolume of its class, without asking the driver.
+    if entry.shared:
+        is_provisioned = entry.bound_to.endswith(observed.claims[entry.name]["metadata"]["uid"])
+        return not is_provisioned and not _is_source(entry, observed)
     return entry.volume not in ("", observed.find_block_volume(entry.name))
 
 

@@ -17,7 +17,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.telemetry import logs
+from curve_storage.telemetry import logs, metrics
 
 LEASE = "curve-replications"
 _POLL_SECONDS = 1.0
@@ -26,6 +26,9 @@ _IDLE_POLL_SECONDS = 3.0
 _RECONCILE_SECONDS = 10.0
 _WATCHED_SECONDS = 60.0
 _SWEEP_SECONDS = 300.0
+_READY = metrics.gauge(
+    "curve_csi_replication_ready", "1 if a CurveReplication is Ready, and otherwise 0", ("replication",)
+)
 
 log = logs.get("curve_csi.replication")
 
@@ -82,6 +85,7 @@ class ReplicationController:
             finally:
                 work.cancel()
                 await asyncio.wait([work])
+                _READY.clear()
                 await elector.release()
 
     async def _lead(self) -> None:
@@ -94,6 +98,7 @@ class ReplicationController:
         if not self._installation:
             self._installation = (await self._api.read(f"/api/v1/namespaces/{self._namespace}"))["metadata"]["uid"]
         found = await self._api.items(resources.replications_path(self._namespace))
+        _export_readiness(found)
         statuses = {each["metadata"]["uid"]: claims.status_of(each) for each in found}
         running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
         now, self._is_busy = self._clock.monotonic(), bool(running)
@@ -132,6 +137,14 @@ class ReplicationController:
             if each.name not in names and each.standby.labels.get(resources.INSTALLATION_LABEL) == self._installation:
                 await rpc.Delete(pb.ReplicationRef(name=each.name))
                 log.info("deleting a replication whose resource is gone; its volumes stay", replication=each.name)
+
+
+def _export_readiness(found: list[Manifest]) -> None:
+    _READY.clear()
+    for resource in found:
+        conditions = resource.get("status", {}).get("conditions", ())
+        is_ready = any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
+        _READY.labels(resource["metadata"]["name"]).set(is_ready)
 
 
 async def _attempt(work: Awaitable[None]) -> bool:

@@ -24,13 +24,14 @@ from curve_storage.proto import backups_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.telemetry import logs
-from curve_storage.telemetry.claims import NAMESPACE_UID_LABEL
+from curve_storage.telemetry.claims import NAMESPACE_UID_LABEL, PERSISTENT_VOLUME_LABEL
 from curve_storage.units import format_time
 
 _BACKUP_CHECK_SECONDS = 300.0
 """How often the backups of shared PVCs are listed between requests. An object store may charge for that."""
 _BACKUP_RETRY_SECONDS = 30.0
 _MAX_MESSAGE_LENGTH = 4000
+_TAKE_OVER = "csi.curve.io/take-over"
 
 log = logs.get("curve_csi.replication")
 
@@ -118,6 +119,13 @@ class Reconciler:
             site = await self._rpc.Apply(pb.ApplyRequest(name=name, role=role, standby=standby))
         if site.phase == pb.PHASE_DELETING:
             raise FailedPrecondition("an earlier replication of this name is still being deleted", todo=site.message)
+        owner = site.standby.labels.get(resources.INSTALLATION_LABEL)
+        predecessor = resource["metadata"].get("annotations", {}).get(_TAKE_OVER)
+        if owner and owner not in (self._labels[resources.INSTALLATION_LABEL], predecessor):
+            raise FailedPrecondition(
+                f"the replication {name} belongs to another installation of the driver that uses this Curve cluster",
+                todo=f"Use another name or, if that installation is gone, add the annotation {_TAKE_OVER}={owner}",
+            )
         return site
 
     async def _observe(self, spec: Manifest, site: pb.Replication, before: SiteStatus) -> Observed:
@@ -127,13 +135,15 @@ class Reconciler:
         manifests = {each.name: each.manifest for each in before.claims}
         for each in (each for each in site.volumes if claims.is_claim_name(each.key)):
             csi_id, persistent = str(volume_id.VolumeId(cluster, each.pool or DEFAULT_POOL, each.volume_id)), None
+            had_claim = False
             # The service may still list a volume that has just been deleted.
             with suppress(NotFound):
                 if not claims.bound_volume(found.get(each.key)):
                     labels = (await self._backend.get(csi_id)).labels
                     persistent = await resources.find_persistent_volume(api, csi_id, labels)
+                    had_claim = PERSISTENT_VOLUME_LABEL in labels
                 manifest = each.description or manifests.get(each.key, "")
-                replicas[each.key] = Replica(csi_id, manifest, each.pool, each.encrypted, persistent)
+                replicas[each.key] = Replica(csi_id, manifest, each.pool, each.encrypted, persistent, had_claim)
         for name, claim in found.items():
             is_relevant = name in replicas or name in shared or claims.is_selected(spec, claim)
             if is_relevant and (bound := claims.bound_volume(claim)):

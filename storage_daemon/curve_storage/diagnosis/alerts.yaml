@@ -441,6 +441,16 @@ CurveReplicationLagging:
   impact: A failover would lose everything that was written since that point. Applications are unaffected.
   diagnosis: Run `kubectl curve replication status` at both sites, and check the bucket and the standby's free space.
 
+CurveReplicationNotReady:
+  expr: max by (curve_cluster, replication) (curve_csi_replication_ready) == 0
+  for: 15m
+  severity: warning
+  summary: Some PVCs of the replication {{ $labels.replication }} may be unable to fail over.
+  meaning: The condition `Ready` of a CurveReplication is false.
+  impact: A PVC may be unprotected or block a promotion, even if the last point is recent.
+  diagnosis: Run `kubectl curve replication status`, which gives the cause and the state of each PVC.
+  remedy: Remove that cause, as [the guide](../how-to/standby-site.md#when-something-fails) describes.
+
 CurveReplicationSuperseded:
   expr: max by (curve_cluster, replication) (curve_replication_info{phase="Superseded"})
   for: 1m

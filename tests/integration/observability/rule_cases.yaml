@@ -223,6 +223,11 @@ CurveReplicationLagging:
   - curve_replication_point_age_seconds{replication="hourly"}: 3600
     curve_replication_interval_seconds{replication="hourly"}: 3600
     curve_replication_interval_seconds{replication="other"}: 60
+CurveReplicationNotReady:
+  firing:
+  - curve_csi_replication_ready: 0
+  quiet:
+  - curve_csi_replication_ready: 1
 CurveReplicationSuperseded:
   firing:
   - curve_replication_info{phase="Superseded"}: 1

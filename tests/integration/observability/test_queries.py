@@ -39,6 +39,7 @@ DECLARED_ONLY = {
     "curve_fs_maintenance_failures_total",
     "curve_certificate_expiry_timestamp_seconds",
     "curve_cluster_phase",
+    "curve_csi_replication_ready",
     "curve_mds_encrypted_volumes",
     "curve_node_certificate_expiry_timestamp_seconds",
     "curve_replication_diverged_snapshots",

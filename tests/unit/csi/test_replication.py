@@ -35,7 +35,9 @@ def pvc(*, bound: bool = False, mark: str = "", namespace: str = "shop", **spec:
     metadata = {"name": "data", "namespace": namespace, "uid": "uid", "labels": {"app": "db"}}
     return {
         "metadata": metadata | {"annotations": {AWAITS_REPLICA: mark}},
-        "spec": defaults | {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "pv" if bound else ""} | spec,
+        "spec": defaults
+        | {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "pvc-uid" if bound else ""}
+        | spec,
         "status": {"phase": "Bound" if bound else "Pending"},
     }
 
@@ -268,3 +270,10 @@ def test_spare_persistent_volume_does_not_replace_the_replica_after_a_promotion(
     assert assess("Primary", REPLICA, pvc(bound=True, mark="false"), OTHER_VOLUME, last=entry).volume == OTHER_VOLUME
     replaced = changed(BLOCK, state="Bound", bound_to="old")
     assert assess("Primary", REPLICA, handle=OTHER_VOLUME, last=replaced).volume == OTHER_VOLUME
+
+
+def test_spare_persistent_volume_does_not_replace_the_backup_of_a_shared_claim() -> None:
+    claim = pvc(bound=True, volumeName="spare")
+    entry = assess("Primary", THEIRS, claim, OUR_DIRECTORY, last=changed(THEIRS, backup="old"))
+    assert (entry.state, entry.shared) == ("Conflict", THEIRS.shared)
+    assert assess("Primary", OURS, claim, OUR_DIRECTORY, last=OURS).state == "Bound"

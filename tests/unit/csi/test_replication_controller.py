@@ -7,14 +7,20 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from curve_csi.proto import csi_pb2 as csi
 from curve_csi.replication import claims
 from curve_csi.replication.controller import ReplicationController
+from curve_csi.replication.guard import BlockGuard
 from curve_kube.replication import Request, SiteStatus
 from curve_storage.clock import SystemClock
+from curve_storage.errors import NotFound
 from curve_storage.proto import backups_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
+from curve_storage.telemetry import metrics
+from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
 from tests.unit.csi.test_replication import (
+    BLOCK,
     FINAL,
     OTHER_VOLUME,
     OUR_DIRECTORY,
@@ -115,3 +121,45 @@ async def test_demotion_that_is_repeated_after_the_move_does_not_pass_outdated_f
     await run_round(api, stubs)
     (created,) = stubs.rpc.Create.call_args.args
     assert (created.name, dict(created.labels)) == ("diverged-1", {})
+
+
+@pytest.mark.parametrize(("state", "is_offered"), [("Bound", False), ("Reserved", True)])
+async def test_retained_volume_of_a_deleted_claim_does_not_go_to_its_successor(state: str, is_offered: bool) -> None:
+    api, stubs = Kubernetes(), create_stubs(PRIMARY, volumes=[{"key": "data", "volume_id": 1}])
+    stubs.namespace.GetVolume.return_value.volume.labels[PERSISTENT_VOLUME_LABEL] = "deleted"
+    api.replications[0]["status"] |= {"role": "Primary", "claims": [BLOCK.model_dump() | {"state": state}]}
+    for _ in range(2):
+        await run_round(api, stubs)
+        assert bool(claims.choose_source(api.replications, pvc())) == is_offered
+
+
+async def test_replication_of_another_kubernetes_cluster_is_changed_only_after_a_takeover() -> None:
+    api = Kubernetes(handle=OTHER_VOLUME)
+    stubs = create_stubs(PRIMARY, standby={"labels": {"csi.installation": "theirs"}})
+    await run_round(api, stubs)
+    stubs.replications.Apply.assert_not_called()
+    assert "csi.curve.io/take-over=theirs" in claims.status_of(api.replications[0]).message
+
+    api.replications[0]["metadata"]["annotations"] = {"csi.curve.io/take-over": "theirs"}
+    await run_round(api, stubs)
+    assert stubs.replications.Apply.call_args.args[0].standby.labels["csi.installation"] == "ours"
+
+
+@pytest.mark.parametrize(("handle", "expected"), [(OTHER_VOLUME, 1), ("foreign", 0)])
+async def test_metric_shows_an_unprotected_claim_while_the_resource_exists(handle: str, expected: int) -> None:
+    api, stubs = Kubernetes(handle=handle), create_stubs(PRIMARY)
+    await run_round(api, stubs)
+    for value in (expected, None):
+        await run_round(api, stubs)
+        assert metrics.registry().get_sample_value("curve_csi_replication_ready", {"replication": "shop"}) == value
+        api.replications.clear()
+
+
+async def test_volumes_are_created_without_the_crd() -> None:
+    api, inner = AsyncMock(), AsyncMock()
+    api.get.return_value, api.items.side_effect = pvc(), NotFound("no such resource")
+    parameters = {"csi.storage.k8s.io/pvc/namespace": "shop", "csi.storage.k8s.io/pvc/name": "data"}
+    parameters["csi.storage.k8s.io/pv/name"] = "pvc-uid"
+    guard = BlockGuard(inner, api, "curve", Mock(config=Mock(tls=None)), "block")
+    await guard.CreateVolume(csi.CreateVolumeRequest(name="pvc-uid", parameters=parameters), None)
+    assert (api.items.call_count, inner.CreateVolume.call_count) == (1, 1)
