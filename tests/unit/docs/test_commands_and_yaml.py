@@ -258,7 +258,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser.add_argument("-n", "--namespace")
     parser.add_argument("-A", action="store_true")
     parser.add_argument("--all", action="store_true")
-    formats = ["wide", "yaml", "json", "jsonpath"]
+    formats = ["name", "wide", "yaml", "json", "jsonpath"]
     parser.add_argument("-o", "--output", type=lambda text: text.partition("=")[0], choices=formats)
     parser.add_argument("--dry-run", choices=["client", "server"])
     parser.add_argument("-l", "--selector")
