@@ -263,8 +263,8 @@ class TestCloudNativePg:
         # Without this, the volume could never be unmounted.
         finally:
             adapted = {"kubectl curve ": CURVE, "local@node-1": f"{pool} --yes"}
+            abandoned = time.monotonic()
             guides.follow("pools", "Recover from a lost local disk", adapted)
-        abandoned = time.monotonic()
         box.wait("Curve healthy with a new pool", has_recovered, HEALTHY_TIMEOUT, 3)
         seconds = time.monotonic() - abandoned
         print(f"Curve was healthy {seconds:.0f} s after the pool was abandoned")
