@@ -22,6 +22,8 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGM
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from curve_storage.wire.snapshots import ChangedBlocksRequest, ChunkChanges
 
+CONCURRENT_SEGMENTS = 16
+"""The number of segments whose blocks are listed at once. Each takes a round trip, even if nothing has changed."""
 _READ_SIZE = MiB
 _CONCURRENT_READS = 4
 _OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_READ: "read", MessageType.CHANGED_BLOCKS: "comparison"}
@@ -177,9 +179,12 @@ class SnapshotReader:
         """
         base = await self._open_base(base_sn) if base_sn else None
         try:
-            for segment in sorted({*self._segments, *(base._segments if base else ())}):
-                if segment >= offset // SEGMENT_SIZE:
-                    for change in await self._compare(segment, base):
+            allocated = {*self._segments, *(base._segments if base else ())}
+            segments = sorted(each for each in allocated if each >= offset // SEGMENT_SIZE)
+            for first in range(0, len(segments), CONCURRENT_SEGMENTS):
+                window = segments[first : first + CONCURRENT_SEGMENTS]
+                for changes in await gather_or_cancel(self._compare(each, base) for each in window):
+                    for change in changes:
                         if change.bitmap and change.index >= offset // CHUNK_SIZE:
                             yield change
         finally:

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Sequence
 from dataclasses import dataclass, field, replace
 
+from curve_storage.aio.pacing import pause
 from curve_storage.aio.tasks import gather_or_cancel
-from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.block.client.snapshot_reader import CONCURRENT_SEGMENTS, ChunkChange, SnapshotReader
 from curve_storage.block.client.split import split_range
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.snapshotclone.replication.format import BATCH_BYTES, MAX_EXTENTS, Extent
@@ -34,13 +35,11 @@ async def divide(
     reader: SnapshotReader, changes: AsyncIterable[ChunkChange], start: int = 0
 ) -> AsyncGenerator[Batch, None]:
     """Yield at least one batch, and as many as cover a snapshot from `start` on. Blocks without data are discarded."""
-    batch, with_data = Batch(start, reader.size), dict[int, int]()
-    async for change in changes:
-        if change.index not in with_data:
-            with_data = await reader.written_blocks(change.index // CHUNKS_PER_SEGMENT)
+    batch = Batch(start, reader.size)
+    async for change, with_data in _find_data(reader, changes):
         skipped = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
         changed = change.bitmap >> skipped << skipped
-        written = changed & with_data[change.index]
+        written = changed & with_data
         ranges = [(offset, length, 0) for offset, length in replace(change, bitmap=changed ^ written).extents()]
         for extent in replace(change, bitmap=written).extents():
             ranges += [(offset, length, length) for offset, length in split_range(*extent, MiB)]
@@ -51,6 +50,24 @@ async def divide(
             (batch.written if size else batch.discarded).append((offset, length))
             batch.size += size
     yield batch
+
+
+async def _find_data(
+    reader: SnapshotReader, changes: AsyncIterable[ChunkChange]
+) -> AsyncGenerator[tuple[ChunkChange, int], None]:
+    """Yield each change with the bitmap of the blocks of its chunk that have data in the snapshot."""
+    remaining = aiter(changes)
+    change = await anext(remaining, None)
+    while change:
+        window: dict[int, list[ChunkChange]] = {}
+        while change and (len(window) < CONCURRENT_SEGMENTS or change.index // CHUNKS_PER_SEGMENT in window):
+            window.setdefault(change.index // CHUNKS_PER_SEGMENT, []).append(change)
+            change = await anext(remaining, None)
+        found = await gather_or_cancel(map(reader.written_blocks, window))
+        for in_segment, with_data in zip(window.values(), found, strict=True):
+            for each in in_segment:
+                yield each, with_data[each.index]
+            await pause()
 
 
 async def read(reader: SnapshotReader, batch: Batch) -> list[Extent]:
