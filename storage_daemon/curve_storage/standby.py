@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from curve_storage.errors import FailedPrecondition
 
+POINT_LABEL = "snapshotclone.point"
+"""The label of the snapshots that make up a point."""
 _PREFIX = "replication:"
 
 
@@ -23,6 +25,17 @@ def is_holder(node: str) -> bool:
 def content_of(node: str) -> str:
     """Return the `content` that `make_holder` was given, or an empty string for the name of a real node."""
     return node.rpartition(":")[2] if is_holder(node) else ""
+
+
+def check_point_not_needed(node: str, where: str) -> None:
+    """Raise FailedPrecondition if `node`, to which the volume of a point's snapshot is attached, is a holder."""
+    if is_holder(node):
+        name = node.split(":")[1]
+        raise FailedPrecondition(
+            f"cannot delete the snapshot: replication {name} needs it to fail over to this site",
+            where=where,
+            todo="The replication deletes its old points itself. To delete all of them, delete the replication",
+        )
 
 
 def check_not_held(node: str, operation: str, where: str) -> None:

@@ -348,8 +348,11 @@ class DeleteRequest(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
+    BY_REPLICATION_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """Delete all snapshots of this group instead."""
+    by_replication: _builtins.bool
+    """Allows deleting a point of a standby volume."""
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRef: ...
     def __init__(
@@ -357,10 +360,11 @@ class DeleteRequest(_message.Message):
         *,
         snapshot: Global___SnapshotRef | None = ...,
         group: _builtins.str = ...,
+        by_replication: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_replication", b"by_replication", "group", b"group", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,20 @@ async def test_name_is_idempotent_per_volume_and_unique_on_request(pooled: MiniC
     assert (await take(pooled, other)).volume == other
 
 
+async def test_group_is_found_without_reading_other_volumes(pooled: MiniCluster, volume: int) -> None:
+    class Unread(dict[int, SnapshotRecord]):
+        def items(self) -> Any:
+            raise AssertionError("the snapshots of another volume were read")
+
+    snapshots, tables = pooled.term.snapshots, pooled.term.context.tables
+    tables.snapshots[999] = Unread()
+    taken = await take(pooled, volume, group=True)
+    assert snapshots.select(group="s") == [taken]
+    await snapshots.delete([taken])
+    assert not tables.snapshots_named
+    del tables.snapshots[999]
+
+
 async def test_number_of_snapshots_is_limited(pooled: MiniCluster, volume: int, monkeypatch: Any) -> None:
     monkeypatch.setattr(registry, "MAX_SNAPSHOTS_PER_VOLUME", 1)
     await take(pooled, volume)

@@ -125,7 +125,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         found = term.snapshots.select(group=request.group) if request.group else [_find(term, request.snapshot)]
         if not found:
             raise NotFound("no such snapshot group", where=request.group, todo="List the groups: curve snapshot list")
-        await term.run(term.snapshots.delete(found))
+        await term.run(term.snapshots.delete(found, by_replication=request.by_replication))
         return mds_pb2.Empty()
 
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:

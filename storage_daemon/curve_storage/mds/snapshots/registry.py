@@ -42,6 +42,8 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
+_FAILOVER_SNAPSHOTS = 4
+"""How many more a standby volume may have: a final point, a diverged snapshot, a received point and one to revert."""
 MAX_GROUP_SIZE = 32
 """The records of a group and of its volumes must fit into one etcd transaction."""
 HOLD_SECONDS = 1.0
@@ -89,6 +91,8 @@ class Snapshots:
         self, volumes: Sequence[int] | None = None, *, name: str = "", group: str = "", include_hidden: bool = False
     ) -> list[SnapshotRecord]:
         """Return the snapshots that match all given criteria, by volume and number."""
+        if volumes is None and (name or group):
+            volumes = sorted({volume for volume, _ in self._tables.snapshots_named.get(name or group, ())})
         return [
             each
             for volume in (sorted(self._tables.snapshots) if volumes is None else volumes)
@@ -219,7 +223,7 @@ class Snapshots:
                 where=where,
                 todo=f"Retry when the restore has finished. To see its progress: curve volume show {where}",
             )
-        if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME:
+        if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME + (_FAILOVER_SNAPSHOTS if holder else 0):
             raise FailedPrecondition(
                 f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
                 where=where,
@@ -297,12 +301,20 @@ class Snapshots:
 
     # ---- Deletion
 
-    async def delete(self, snapshots: Sequence[SnapshotRecord]) -> None:
-        """Delete one snapshot, or those of a group. One whose data a volume shares remains as a hidden snapshot."""
+    async def delete(self, snapshots: Sequence[SnapshotRecord], *, by_replication: bool = False) -> None:
+        """Delete one snapshot, or those of a group. One whose data a volume shares remains as a hidden snapshot.
+
+        Raises:
+            FailedPrecondition: It is a point of a standby volume, and the caller is not the replication.
+        """
         context, tables = self._context, self._tables
         volumes = [each.volume for each in snapshots]
         async with context.locks.hold(*volumes):
             present = [each for each in snapshots if tables.find(each) == each]
+            for snapshot in present:
+                if standby.POINT_LABEL in snapshot.labels and not by_replication:
+                    node = tables.entries[snapshot.volume].attached_node
+                    standby.check_point_not_needed(node, tables.snapshot_name(snapshot))
             await context.state.commit(*(replace(each, hidden=True) for each in present))
             for snapshot in present:
                 context.on_event("snapshot_deleted", {"snapshot": tables.snapshot_name(snapshot)})

@@ -84,6 +84,8 @@ class Tables:
     held: dict[int, dict[int, HeldSegmentRecord]] = field(default_factory=dict)
     # By volume ID and number.
     snapshots: dict[int, dict[int, SnapshotRecord]] = field(default_factory=dict)
+    # The (volume ID, number) of the snapshots that have each name, as their own or as that of their group.
+    snapshots_named: dict[str, set[tuple[int, int]]] = field(default_factory=dict)
     # The volumes that share the data of each snapshot, which is given as (volume ID, number).
     dependants: dict[tuple[int, int], dict[int, EntryRecord]] = field(default_factory=dict)
     # The volumes that are clones or have had a snapshot.
@@ -208,6 +210,8 @@ class Tables:
                 self.changed_layered.add(record.segment.volume)
             case SnapshotRecord():
                 self.snapshots.setdefault(record.volume, {})[record.sn] = record
+                for name in {record.name, record.group} - {""}:
+                    self.snapshots_named.setdefault(name, set()).add((record.volume, record.sn))
                 self.changed_layered.add(record.volume)
             case FreedSegmentRecord():
                 self.freed[record.volume, record.first_chunk] = record
@@ -281,6 +285,10 @@ class Tables:
                 self.pool_segments[record.segment.pool] -= 1
             case SnapshotRecord():
                 _remove_nested(self.snapshots, record.volume, record.sn)
+                for name in {record.name, record.group} - {""}:
+                    self.snapshots_named[name].remove((record.volume, record.sn))
+                    if not self.snapshots_named[name]:
+                        del self.snapshots_named[name]
             case SegmentRecord():
                 self.segments[record.volume].remove(record.index)
                 self._count_chunks(record, -1)

@@ -30,7 +30,7 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import FailedPrecondition, NoSpace, NotFound, Unavailable
 from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
@@ -41,13 +41,14 @@ from curve_storage.snapshotclone.replication import blocks, records
 from curve_storage.snapshotclone.replication.format import OfferedVolume, PointId
 from curve_storage.snapshotclone.replication.records import VOLUME_LABEL, Member, Record
 from curve_storage.snapshotclone.volume_steps import get_restore_time
+from curve_storage.standby import POINT_LABEL
 from curve_storage.units import CHUNK_SIZE
 
 EMPTY = "empty"
 SITE_LABEL = "snapshotclone.replication-site"
 """The label of the snapshots that a replication deletes itself. Its value is the ID of the site."""
-POINT_LABEL = "snapshotclone.point"
 DIVERGED_LABEL = "snapshotclone.diverged"
+_SPACE_CHECK_SECONDS = 2.0
 _REVERTED_CHUNKS = 16384
 """The number of chunks whose bitmaps are in memory while a volume is reverted."""
 
@@ -288,33 +289,58 @@ class LocalVolumes:
     async def _delete_group(self, group: str) -> None:
         await self.context.table.confirm_leadership()
         with suppress(NotFound):
-            await self._mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=group))
+            await self._mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=group, by_replication=True))
 
     # ---- Reverting
 
     async def return_to(self, point: Point) -> list[Member]:
-        """Revert the standby volumes of a point to it, and return their members."""
+        """Revert the standby volumes of a point to it, and return their members.
+
+        Raises:
+            NoSpace: A disk has become full meanwhile. The next call needs no space on it.
+        """
+
+        async def revert_all() -> None:
+            for first in range(0, len(members), width := self.context.config.parallel_chunks):
+                await gather_or_cancel(self.revert(each, point) for each in members[first : first + width])
+            is_done.set()
+
+        async def watch_space() -> None:
+            # A write to a full disk does not fail, but waits for longer than a failover may take.
+            while not is_done.is_set():
+                try:
+                    async with asyncio.timeout(_SPACE_CHECK_SECONDS):
+                        await is_done.wait()
+                except TimeoutError:
+                    if await self._find_without_room(members, point):
+                        raise NoSpace("cannot revert the volumes: a disk is full; rolling them back instead") from None
+
         members = [each for each in self.record.active.values() if each.uid in point.snapshots and self.content(each)]
-        await self._roll_back_on_full_disks(members, point)
-        for first in range(0, len(members), width := self.context.config.parallel_chunks):
-            await gather_or_cancel(self.revert(each, point) for each in members[first : first + width])
+        for member in await self._find_without_room(members, point):
+            await self._roll_back(member, point)
+        is_done = asyncio.Event()
+        await gather_or_cancel([revert_all(), watch_space()])
         return members
 
-    async def _roll_back_on_full_disks(self, members: Sequence[Member], point: Point) -> None:
-        """Roll back the volumes that have no room for `revert`. Their next transfer is as large as a full copy."""
-        changed = {each.volume_id: each for each in members if self.content(each) != str(point.label.id)}
-        for volume_id, disk in (await supervisor.find_short_disks(self.context, list(changed))).items():
-            member = changed[volume_id]
-            snapshot = point.snapshots[member.uid]
-            if disk.used > supervisor.FULL and snapshot.volume_id == volume_id:
-                await self.mark(member, content := make_partial("reverting", 0))
-                request = snapshots_pb2.RollbackRequest(
-                    snapshot=snapshots_pb2.SnapshotRef(volume=VolumeRef(id=volume_id), sn=snapshot.sn),
-                    request_id=content,
-                    holder=standby.make_holder(self.name, content),
-                )
-                await self._mds.snapshots.Rollback(request)
-                await self.mark(member, str(point.label.id))
+    async def _find_without_room(self, members: Sequence[Member], point: Point) -> list[Member]:
+        """Return the members that have no room for `revert`, and can be rolled back instead."""
+        changed = {
+            each.volume_id: each
+            for each in members
+            if self.content(each) != str(point.label.id) and point.snapshots[each.uid].volume_id == each.volume_id
+        }
+        disks = await supervisor.find_short_disks(self.context, list(changed))
+        return [changed[key] for key, disk in disks.items() if disk.used > supervisor.FULL or disk.is_volume_at_risk]
+
+    async def _roll_back(self, member: Member, point: Point) -> None:
+        """Return a volume to a point without taking space. Its next transfer is as large as a full copy."""
+        await self.mark(member, content := make_partial("reverting", 0))
+        reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=point.snapshots[member.uid].sn)
+        holder = standby.make_holder(self.name, content)
+        await self._mds.snapshots.Rollback(
+            snapshots_pb2.RollbackRequest(snapshot=reference, request_id=content, holder=holder)
+        )
+        await self.mark(member, str(point.label.id))
 
     async def revert(self, member: Member, point: Point | None) -> None:
         """Give a standby volume the content that it has in a point, or make it empty.
