@@ -6,14 +6,18 @@ import asyncio
 import itertools
 import random
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.encryption import Sealer
-from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, Unavailable
+from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, NoSpace, Unavailable
+from curve_storage.mds.snapshots import registry
+from curve_storage.mds.snapshots.usage import SpaceMeter
+from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
@@ -86,6 +90,13 @@ def heal(site: Site) -> None:
 def attach(site: Site, key: str, **options: Any) -> None:
     request = mds_pb2.AttachVolumeRequest(volume=VolumeRef(path=site.path(key)), node="n1", **options)
     site.call(site.admin.mds.namespace.AttachVolume, request)
+
+
+def lose_snapshot(site: Site, name: str) -> None:
+    """Delete a snapshot even if it belongs to a standby's point."""
+    path, _, name = name.partition("@")
+    reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(path=path), name=name)
+    site.call(site.admin.mds.snapshots.Delete, snapshots_pb2.DeleteRequest(snapshot=reference, by_replication=True))
 
 
 def read_diverged(site: Site) -> dict[str, str]:
@@ -215,7 +226,7 @@ def test_force_that_stays_in_a_request_works_only_once() -> None:
         a.wait_for(pb.PHASE_FAILING, "writes that the other site lacks")
         # Even without its final point, the site must not fall back to an older one.
         for name in a.snapshots():
-            a.do(a.admin.delete(name))
+            lose_snapshot(a, name)
         a.sleep(45)
         a.promote(force=True)
         assert a.read() == SECOND
@@ -416,10 +427,10 @@ def depose(site: Site) -> None:
 def test_service_fails_at_every_step_of_a_life_cycle(victim: int, stride: int, fault: Callable[[Site], None]) -> None:
     """Each operation is interrupted at its first step in the first cycle, at its second in the next, and so on."""
     with sites() as (a, b):
-        for step in itertools.count(0, stride):
+        for step in range(0, 100, stride):
             if not run_life_cycle(a, b, (a, b)[victim], step, fault):
                 break
-        assert step > 10
+        assert 10 < step < 99
 
 
 def run_life_cycle(a: Site, b: Site, victim: Site, step: int, fault: Callable[[Site], None]) -> bool:
@@ -684,7 +695,7 @@ def test_standby_keeps_its_last_point_when_somebody_deletes_a_snapshot_of_it() -
         write_at_once(a, SECOND)
         b.wait_for_point(**SECOND)
         b.store.away = True
-        b.do(b.admin.delete(f"{b.path('log')}@{b.status().last_point.snapshot}"))
+        lose_snapshot(b, f"{b.path('log')}@{b.status().last_point.snapshot}")
         b.promote(force=True)
         assert b.read() == SECOND
 
@@ -810,3 +821,132 @@ def test_full_standby_fails_over_after_half_of_a_point_with_a_trim(monkeypatch: 
         b.write(data=".b..")
         a.demote(force=True)
         a.wait_for_point(data="abaa", log="a.a.")
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_standby_that_fills_while_it_reverts_fails_over_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read_slowly(*arguments: Any) -> list[format.Extent]:
+        await asyncio.sleep(1)
+        return await read(*arguments)
+
+    async def write_until_full() -> None:
+        neighbour = await b.admin.open("/neighbour")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(4):
+                for chunk in range(64):
+                    await neighbour.write(chunk * CHUNK_SIZE, b"n" * BLOCK_SIZE)
+
+    read = blocks.read
+    with sites() as (a, b):
+        a.do(a.admin.create("/data", "a..a"))
+        fill(a, "/data", range(10))
+        b.apply(pb.ROLE_STANDBY, interval_seconds=2)
+        a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=3600)
+        b.wait_for_point(data="f.fa")
+        device = a.do(a.admin.open("/data"))
+        a.do(device.discard(0, GiB))
+        a.do(device.close())
+        apply_half(a, b, {"data": "...b"})
+        b.do(b.admin.create("/neighbour", "...."))
+        monkeypatch.setattr(blocks, "read", read_slowly)
+        b.apply(pb.ROLE_PRIMARY, force=b.status().force_token)
+        b.do(write_until_full())
+        b.until(lambda: b.status().role == pb.ROLE_PRIMARY, 25, 1)
+        assert b.read() == {"data": "f.fa"}
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+def test_last_point_cannot_be_deleted_during_a_transfer() -> None:
+    with replicating(interval=3600) as (a, b):
+        apply_half(a, b)
+        name, refusals = b.status().last_point.snapshot, []
+        one = snapshots_pb2.SnapshotRef(volume=VolumeRef(path=b.path("log")), name=name)
+        for request in (snapshots_pb2.DeleteRequest(snapshot=one), snapshots_pb2.DeleteRequest(group=name)):
+            try:
+                b.call(b.admin.mds.snapshots.Delete, request)
+            except FailedPrecondition as error:
+                refusals.append("replication shop" in str(error))
+        assert (b.read_point(), refusals) == (FIRST, [True, True])
+
+
+@slow
+def test_offer_that_fills_the_store_is_received_and_acknowledged() -> None:
+    async def put_within_quota(name: str, data: bytes) -> None:
+        if b.data_objects():
+            raise NoSpace("the quota is used up, even for replacing an object")
+        await put(name, data)
+
+    with replicating(interval=3600) as (a, b):
+        b.stop()
+        write_at_once(a, SECOND)
+        a.sleep(4)
+        put, b.store.put = b.store.put, put_within_quota
+        b.start()
+        a.until(lambda: a.read_point() == SECOND, 25, 2)
+        assert b.read_point() == SECOND
+
+
+@slow
+@pytest.mark.parametrize("field", ["term", "points"])
+def test_forged_counter_does_no_lasting_harm(field: str) -> None:
+    with replicating() as (a, b):
+        path, highest = f"state-shop/{b.status().peer_cluster_id}", 2**64 - 1
+        a.stop()
+        state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
+        forged = highest if field == "term" else (format.PointId(highest, state.id, "0" * 8),)
+        a.store.objects[path] = format.seal(replace(state, offer=None, **{field: forged}), path, Sealer())
+        b.apply(pb.ROLE_PRIMARY, force=b.status().force_token)
+        b.until(lambda: b.status().role == pb.ROLE_PRIMARY, 5)
+        b.write(**SECOND)
+        b.apply(pb.ROLE_STANDBY)
+        b.sleep(2)
+        a.start()
+        a.demote(force=True)
+        a.until(lambda: a.read_point() == SECOND, 20, 2)
+
+
+@slow
+def test_segments_are_compared_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call_slowly(*arguments: Any) -> bytes:
+        await asyncio.sleep(0.1)
+        return await call(*arguments)
+
+    async def list_written() -> list[int]:
+        async with aclosing(await a.admin.reader("/large@now")) as reader:
+            return [at async for batch in blocks.divide(reader, reader.chunks()) for at, _ in batch.written]
+
+    call, offsets = SnapshotReader._call, range(0, 20 * GiB, GiB)
+    monkeypatch.setattr(SnapshotReader, "_call", call_slowly)
+    with sites(count=1) as (a,):
+        a.call(a.admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/large", size=offsets.stop))
+        fill(a, "/large", range(0, offsets.stop // CHUNK_SIZE, GiB // CHUNK_SIZE))
+        a.do(a.admin.snapshot("/large@now"))
+        began = a.now
+        assert a.do(list_written()) == list(offsets)
+        assert a.now - began < 1
+
+
+@slow
+@pytest.mark.usefixtures("small_objects")
+@pytest.mark.parametrize("limit", ["reserved space", "number of snapshots"])
+def test_limits_of_the_mds_do_not_prevent_a_failover(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with replicating(interval=3600) as (a, b):
+        device = a.do(a.admin.open("/data"))
+        a.do(device.discard(0, GiB))
+        a.do(device.close())
+        apply_half(a, b, {"data": "...b"})
+        if limit == "reserved space":
+            b.do(b.admin.create("/neighbour", "...."))
+            fill(b, "/neighbour", range(29))
+            # The MDS chooses only volumes that hold more than their size, which is too much data to simulate.
+            [disk] = b.call(b.admin.mds.topology.ListChunkServers, mds_pb2.ListChunkServersRequest()).chunkservers
+            reserve = SpaceReserve(tuple(each.volume_id for each in b.status().volumes), (disk.id,))
+            monkeypatch.setattr(SpaceMeter, "_compute_reserve", lambda *_: reserve)
+            b.sleep(8)
+        else:
+            monkeypatch.setattr(registry, "MAX_SNAPSHOTS_PER_VOLUME", 1)
+        began = b.now
+        b.promote(force=True)
+        assert b.now - began < 30 and b.read() == FIRST

@@ -1,4 +1,4 @@
-"""Read and write the objects of replications in the backup store. Each site writes and deletes only its own."""
+"""Read and write the objects of replications in the backup store. Each site writes only its own."""
 
 from __future__ import annotations
 
@@ -69,6 +69,8 @@ class SharedStore:
                 break
         try:
             value = await asyncio.to_thread(format.unseal, stored, path, self._context.repository.sealer, kind)
+            if isinstance(value, State):
+                value.check(int(self._context.clock.wall() * 1000))
         except UNREADABLE as error:
             raise type(error)(
                 f"cannot use this object of the other site: {error.what}",
@@ -183,6 +185,14 @@ class Bucket:
         )
         self._stored = kept
         return kept
+
+    async def delete_received(self, offer: str) -> None:
+        """Delete the changes of one of the other site's offers."""
+        directory = self._data(self.peer)
+        stored = await list_directory(await self.store.open(), directory, self.store.timeout)
+        await self.store.delete(
+            f"{directory}/{name}" for name in stored if name.startswith(offer) and _CHANGES.fullmatch(name)
+        )
 
     async def clear(self) -> None:
         """Delete all objects of this site."""

@@ -133,6 +133,15 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         """The site's newest point."""
         return max(self.points, default=None)
 
+    def check(self, now_ms: int) -> None:
+        """Raise Corruption if the term or the number of a point is so high that its successors might not be encodable.
+
+        The limit rises with time, because a fixed one would refuse the successors of a forged number just below it.
+        """
+        points = (*self.points, self.offer.point) if self.offer else self.points
+        if max([self.term, *(each.number for each in points)]) > (1 << 62) + now_ms:
+            raise Corruption("its term or the number of a point is impossibly high")
+
 
 class Extent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A range of a volume and its new content. Empty `data` stands for a discard."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NoBackupStore
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NoBackupStore, NoSpace
 from curve_storage.snapshotclone.replication import decide, format, records
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, State
@@ -313,7 +313,16 @@ class Runner:
                 await self.bucket.keep_only(format.derive_id(send.point, send.base) if send else None)
         await self.local.context.table.confirm_leadership()
         self._published = None
-        await self.bucket.publish(state)
+        try:
+            await self.bucket.publish(state)
+        except NoSpace:
+            # The other site's offer may be what fills the store, and it stays until this state acknowledges it. So
+            # receive it without publishing first, and then make room.
+            if self.peer and self.peer.offer and self.peer.offer.point in state.points:
+                await self.bucket.delete_received(self.peer.offer.id)
+            elif decide.find_incoming(state, self.peer):
+                self._published, self._published_at = state, self._clock.monotonic()
+            raise
         self._published, self._published_at = state, self._clock.monotonic()
 
     async def _receive(self, offer: Offer) -> None:
