@@ -23,6 +23,7 @@ from curve_kubectl.client import Kubectl
 from curve_operator import names
 from curve_storage.cli.output import Column, Format, show, table
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.telemetry.claims import NOT_PRIMARY
 
 app = typer.Typer(help="Fail over to a standby site and back, and test that with drills.", no_args_is_help=True)
@@ -173,6 +174,12 @@ class _Operation:
                 raise NotFound(
                     f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
                 )
+            # The ID of a volume contains its pool. Only a former primary can have a local one.
+            if entry.volume and not is_local_pool(entry.volume) and self._is_local(classes[name]):
+                raise FailedPrecondition(
+                    f"the StorageClass {name} has local volumes, but the copy is in a replicated pool",
+                    todo=f"Use --class {old}=NAME",
+                )
             manifest["spec"]["storageClassName"] = name
             user.run("create", "--filename=-", stdin=json.dumps(manifest))
             return True
@@ -190,6 +197,12 @@ class _Operation:
         elif AWAITS_REPLICA in annotations and _RETRY not in annotations:
             user.run("annotate", "pvc", entry.name, f"{_RETRY}=promoted")
         return True
+
+    def _is_local(self, storage_class: Mapping[str, Any]) -> bool:
+        name = storage_class.get("parameters", {}).get("pool", DEFAULT_POOL)
+        clusters = self._kubectl.get(f"curveclusters.{names.GROUP}") if name != DEFAULT_POOL else []
+        pools = [pool for each in clusters for pool in each["spec"].get("storage", {}).get("pools", ())]
+        return any(each["name"] == name and each.get("local") for each in pools)
 
     def _report_events(self, user: Kubectl, claims: Sequence[Mapping[str, Any]]) -> None:
         events = user.get("events", "--field-selector=reason=ProvisioningFailed", "--sort-by=.lastTimestamp")

@@ -47,6 +47,7 @@ class Observed:
         sources: `spec.csi` of the PersistentVolumes of the bound PVCs that concern the replication.
         shared: The shared PVCs as the primary has last described them.
         local_pools: The names by which StorageClasses select local pools.
+        retained: The paths of the copies that this site has kept of volumes that left the replication.
     """
 
     cluster: str
@@ -57,6 +58,7 @@ class Observed:
     shared: Mapping[str, ClaimStatus] = field(default_factory=dict)
     classes: Mapping[str, Manifest] = field(default_factory=dict)
     local_pools: Collection[str] = ()
+    retained: Mapping[str, str] = field(default_factory=dict)
 
     def find_directory(self, name: str) -> str:
         """Return FILESYSTEM/DIRECTORY of a PVC that is bound to a shared volume that can be backed up, or else ""."""
@@ -133,6 +135,11 @@ def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[Claim
             )
         if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
             return entry, drill is not None
+        if entry and entry.state == "Missing" and not claim["spec"].get("dataSource"):
+            raise FailedPrecondition(
+                f"{replication} has no data for the PVC",
+                todo=f"See `kubectl curve replication status`. For an empty volume, {_OPT_OUT}",
+            )
         if entry and entry.state not in ("Bound", "Unsupported", "Missing"):
             raise FailedPrecondition(f"the PVC cannot get its data from {replication}: {entry.message}")
     if _has_waited(claim):
@@ -152,13 +159,19 @@ def find_standby_of(resources: Sequence[Manifest], csi_id: str) -> str:
     return ""
 
 
-def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str]) -> str:
-    """Return the description of the group, from which the other site learns of the shared PVCs."""
+def _is_own(entry: ClaimStatus, cluster: str) -> bool:
+    """Return whether a shared PVC was last served by this cluster, which has made no final backup of it."""
+    return entry.shared is not None and entry.shared.cluster == cluster and not entry.shared.final
+
+
+def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str], cluster: str) -> str:
+    """Return the description of the group at `cluster`, from which the other site learns of the shared PVCs."""
     described = []
     for each in claims:
         if each.shared:
             # Nobody can have changed the files of a PVC that has not been restored yet.
-            final = final_backups.get(each.name, "") if each.state == "Bound" else each.backup or each.shared.final
+            was_served = each.state == "Bound" or _is_own(each, cluster)
+            final = final_backups.get(each.name, "") if was_served else each.backup or each.shared.final
             source = each.shared.model_copy(update={"final": final})
             described.append(ClaimStatus(name=each.name, manifest=each.manifest, shared=source))
     return _CLAIMS.dump_json(described, exclude_defaults=True).decode()
@@ -204,8 +217,10 @@ def assess_claims(
     earlier = {each.name: each for each in before.claims}
     # Only a PVC that is deleted while this site serves it takes its data out of the replication.
     is_serving = is_primary and (before.is_serving or not before.role)
+    # A PVC that left at the other site may have been deleted by mistake, when the application was stopped there.
+    left = {name for name in observed.retained if is_primary and not bound_volume(observed.claims.get(name))}
     found = []
-    for name in sorted({*selected, *observed.replicas, *observed.shared}):
+    for name in sorted({*selected, *left, *observed.replicas, *observed.shared}):
         entry = observed.shared.get(name, ClaimStatus(name=name))
         if replica := observed.replicas.get(name):
             entry = ClaimStatus(name=name, volume=replica.csi_id, manifest=replica.manifest)
@@ -233,13 +248,15 @@ def _has_wrong_volume(entry: ClaimStatus, observed: Observed, last: ClaimStatus 
     if last is None or is_exempt(observed.claims[entry.name]):
         return False
     # A promotion may have bypassed the resource.
-    if last.bound_to:
-        return (last.state, last.bound_to) == ("Conflict", entry.bound_to)
+    if (last.state, last.bound_to) == ("Conflict", entry.bound_to):
+        return True
+    if last.bound_to and last.state != "Conflict":
+        return False
     # Kubernetes binds a PVC to any available PersistentVolume of its class, without asking the driver.
-    if entry.shared:
+    if not entry.volume:
         is_provisioned = entry.bound_to.endswith(observed.claims[entry.name]["metadata"]["uid"])
         return not is_provisioned and not _is_source(entry, observed)
-    return entry.volume not in ("", observed.find_block_volume(entry.name))
+    return entry.volume != observed.find_block_volume(entry.name)
 
 
 def _with_state(entry: ClaimStatus, state: ClaimState, message: str = "") -> ClaimStatus:
@@ -257,6 +274,9 @@ def _assess_unbound(
 ) -> ClaimStatus | None:
     claim, replica = observed.claims.get(entry.name), observed.replicas.get(entry.name)
     if replica is None and entry.shared is None:
+        if (path := observed.retained.get(entry.name)) and not (claim and is_exempt(claim)):
+            note = f"it has left the replication, and {path} is its last copy. For an empty volume, {_OPT_OUT}"
+            return _with_state(entry, "Missing", note if claim else "")
         if claim is None or is_exempt(claim) or (is_serving and not _has_waited(claim)):
             return None
         return _with_state(entry, "Missing", f"no data has arrived for it. For an empty volume, {_OPT_OUT}")
@@ -266,9 +286,11 @@ def _assess_unbound(
         # Otherwise the provisioner has just created the PersistentVolume, and the PVC is about to be bound.
         if volume["status"].get("phase") in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
-    is_own = entry.shared is not None and entry.shared.cluster == observed.cluster and not entry.shared.final
-    if is_own and is_serving and (last is None or last.state == "Bound"):
+    if _is_own(entry, observed.cluster) and is_serving and (last is None or last.state == "Bound"):
         return None
+    # Git or Velero may have copied the annotation from the primary.
+    if claim and is_exempt(claim) and not is_serving:
+        return _with_state(entry, "Conflict", f"it would get an empty volume. Remove its annotation {AWAITS_REPLICA}")
     if claim and (problem := _check_pending(claim, entry, replica, observed)):
         return _with_state(entry, "Conflict", f"{problem}. Correct that, and create the PVC again")
     return entry

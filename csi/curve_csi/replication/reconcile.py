@@ -152,7 +152,8 @@ class Reconciler:
         classes = _by_name(await api.items("/apis/storage.k8s.io/v1/storageclasses"))
         pools = (await self._backend.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)).pools
         local = {split_pool_name(each.name)[0] for each in pools if is_local_pool(each.name)}
-        return Observed(cluster, self._drivers, found, sources, replicas, shared, classes, local)
+        retained = {each.key: each.path for each in site.retained if claims.is_claim_name(each.key)}
+        return Observed(cluster, self._drivers, found, sources, replicas, shared, classes, local, retained)
 
     async def _with_backups(
         self, entries: Sequence[ClaimStatus], site: pb.Replication, before: SiteStatus
@@ -227,7 +228,7 @@ class Reconciler:
         self, spec: Manifest, site: pb.Replication, entries: Sequence[ClaimStatus], observed: Observed
     ) -> None:
         """Pass the settings and the PVCs to the service. This never changes the role."""
-        change = _describe_group(site, entries, {})
+        change = _describe_group(site, entries, {}, observed.cluster)
         change.interval_seconds = spec["intervalSeconds"]
         try:
             change.standby.CopyFrom(self._standby_spec(spec, observed))
@@ -266,7 +267,7 @@ class Reconciler:
                     progress = f"backing up the shared PVC {name}: {each.error.what or f'{each.percent}%'}"
                     return _with_request(status, request, message=progress)
             if not request.force:
-                await self._rpc.Apply(_describe_group(site, status.claims, request.backups))
+                await self._rpc.Apply(_describe_group(site, status.claims, request.backups, observed.cluster))
         role = requests.ROLES[request.action]
         await self._rpc.Apply(pb.ApplyRequest(name=site.name, role=role, force=request.force_token))
         log.info("changing the role of a replication", replication=site.name, role=role_name(role), force=request.force)
@@ -334,12 +335,12 @@ def _with_request(status: SiteStatus, request: Request, **changes: object) -> Si
 
 
 def _describe_group(
-    site: pb.Replication, entries: Sequence[ClaimStatus], final_backups: Mapping[str, str]
+    site: pb.Replication, entries: Sequence[ClaimStatus], final_backups: Mapping[str, str], cluster: str
 ) -> pb.ApplyRequest:
     """Return the request that sets the PVCs of a primary. Once its demotion has begun, they are final."""
     change = pb.ApplyRequest(name=site.name)
     if site.role == site.desired_role == pb.ROLE_PRIMARY:
-        change.description = claims.encode_shared(entries, final_backups)
+        change.description = claims.encode_shared(entries, final_backups, cluster)
         for each in entries:
             if each.volume:
                 reference = mds.VolumeRef(id=volume_id.parse(each.volume).number)

@@ -162,7 +162,7 @@ def test_data_leaves_the_replication_only_if_its_claim_is_deleted_at_the_primary
 
 def test_restored_claim_becomes_the_source_and_remembers_its_backup() -> None:
     entry = assess("Primary", THEIRS, handle=OUR_DIRECTORY, last=changed(THEIRS, backup="old"))
-    (sent,) = claims.decode_shared(claims.encode_shared([entry], {"data": "new"}), SiteStatus()).values()
+    (sent,) = claims.decode_shared(claims.encode_shared([entry], {"data": "new"}, "here"), SiteStatus()).values()
     assert sent.shared == SharedSource(cluster="here", path="shared/b", origin="old", final="new")
     # After an abandoned move, the files change again.
     assert assess("Primary", sent, handle=OUR_DIRECTORY, last=entry).shared == entry.shared
@@ -277,3 +277,21 @@ def test_spare_persistent_volume_does_not_replace_the_backup_of_a_shared_claim()
     entry = assess("Primary", THEIRS, claim, OUR_DIRECTORY, last=changed(THEIRS, backup="old"))
     assert (entry.state, entry.shared) == ("Conflict", THEIRS.shared)
     assert assess("Primary", OURS, claim, OUR_DIRECTORY, last=OURS).state == "Bound"
+
+
+@pytest.mark.parametrize(("data", "handle"), [(REPLICA, OTHER_VOLUME), (THEIRS, OUR_DIRECTORY), (None, OTHER_VOLUME)])
+def test_claim_that_is_created_again_after_a_conflict_does_not_accept_the_next_spare(data: Any, handle: str) -> None:
+    conflict = assess("Standby", data, pvc(bound=True, volumeName="spare-1"), handle)
+    assert assess("Primary", data, pvc(bound=True, volumeName="spare-2"), handle, conflict).state == "Conflict"
+    assert assess("Primary", data, handle=REPLICA.csi_id if data is REPLICA else handle, last=conflict).state == "Bound"
+
+
+@pytest.mark.parametrize(("volume", "expected"), [("spare", "Conflict"), ("pvc-uid", "Bound")])
+def test_claim_without_data_accepts_a_restored_volume_but_not_a_spare(volume: str, expected: str) -> None:
+    missing = assess("Standby", None, pvc())
+    assert assess("Primary", None, pvc(bound=True, volumeName=volume), OTHER_VOLUME, missing).state == expected
+
+
+def test_exemption_that_was_copied_to_the_standby_does_not_discard_the_replica() -> None:
+    assert assess("Standby", REPLICA, pvc(mark="false")).state == "Conflict"
+    assert assess("Primary", REPLICA, pvc(mark="false"), last=BLOCK).state == "Reserved"

@@ -13,7 +13,7 @@ from curve_csi.replication.controller import ReplicationController
 from curve_csi.replication.guard import BlockGuard
 from curve_kube.replication import Request, SiteStatus
 from curve_storage.clock import SystemClock
-from curve_storage.errors import NotFound
+from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.proto import backups_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
@@ -24,11 +24,13 @@ from tests.unit.csi.test_replication import (
     FINAL,
     OTHER_VOLUME,
     OUR_DIRECTORY,
+    OURS,
     PRIMARY,
     SPEC,
     STANDBY,
     SUCCESSOR,
     THEIRS,
+    changed,
     pvc,
 )
 
@@ -106,7 +108,7 @@ async def test_missing_class_for_the_standby_does_not_keep_new_claims_out_of_a_p
 
 async def test_promotion_restores_the_backup_of_a_repeated_demotion() -> None:
     api = Kubernetes(request=Request(id="1", action="Promote", state="Preparing"))
-    stubs = create_stubs(SUCCESSOR, description=claims.encode_shared([FINAL], {}))
+    stubs = create_stubs(SUCCESSOR, description=claims.encode_shared([FINAL], {}, "there"))
     stubs.rpc.Get.return_value = first = backup("final-1", "last", 1)
     stubs.list_backups.return_value = [first, backup("final-2", "repeated", 2), backup("diverged-3", "abandoned", 3)]
     await run_round(api, stubs)
@@ -116,7 +118,7 @@ async def test_promotion_restores_the_backup_of_a_repeated_demotion() -> None:
 
 async def test_demotion_that_is_repeated_after_the_move_does_not_pass_outdated_files_as_the_newest() -> None:
     api = Kubernetes(handle=OUR_DIRECTORY, request=Request(id="1", action="Demote", state="Preparing"))
-    stubs = create_stubs(STANDBY, description=claims.encode_shared([THEIRS], {}))
+    stubs = create_stubs(STANDBY, description=claims.encode_shared([THEIRS], {}, "there"))
     stubs.rpc.Create.return_value = backup("", "new", 1)
     await run_round(api, stubs)
     (created,) = stubs.rpc.Create.call_args.args
@@ -163,3 +165,29 @@ async def test_volumes_are_created_without_the_crd() -> None:
     guard = BlockGuard(inner, api, "curve", Mock(config=Mock(tls=None)), "block")
     await guard.CreateVolume(csi.CreateVolumeRequest(name="pvc-uid", parameters=parameters), None)
     assert (api.items.call_count, inner.CreateVolume.call_count) == (1, 1)
+
+
+@pytest.mark.parametrize(("entry", "final"), [(changed(OURS, state="Bound"), ""), (THEIRS, "old")])
+async def test_old_backup_is_final_only_if_this_site_has_not_served_the_claim(entry: Any, final: str) -> None:
+    api = Kubernetes(request=Request(id="1", action="Demote", state="Preparing"))
+    api.replications[0]["status"] |= {"role": "Primary", "claims": [entry.model_dump()]}
+    description = f"[{entry.model_dump_json()}]"
+    stubs = create_stubs(PRIMARY, description=description, volumes=[{"key": "log", "volume_id": 1}])
+    stubs.list_backups.return_value = [nightly := backup("nightly", "old", 1)]
+    nightly.cluster_id = entry.shared.cluster
+    await run_round(api, stubs)
+    *_, described, demoted = (call.args[0] for call in stubs.replications.Apply.call_args_list)
+    assert demoted.role == pb.ROLE_STANDBY
+    assert claims.decode_shared(described.description, SiteStatus())["data"].shared.final == final
+
+
+async def test_claim_that_has_left_before_a_promotion_gets_an_empty_volume_only_on_request() -> None:
+    api, stubs = Kubernetes(), create_stubs(PRIMARY, retained=[{"key": "data", "path": "/copy"}])
+    api.replications[0]["status"]["role"] = "Standby"
+    for _ in range(2):
+        await run_round(api, stubs)
+        with pytest.raises(FailedPrecondition):
+            claims.choose_source(api.replications, pvc())
+    assert not claims.status_of(api.replications[0]).message
+    for claim in (pvc(mark="false"), pvc(dataSource={"name": "backup"})):
+        assert claims.choose_source(api.replications, claim) is None
