@@ -60,6 +60,7 @@ FOR_LONG_TESTS = {
     # Unlike mariadb-server, the core package contains no service and creates no database.
     "mariadb-server-core": "a database that loses its node while its files are being compacted",
     "mariadb-client": "the client and the dump program of that database",
+    "python3": "the interpreter of Patroni in the tests of the PostgreSQL chart",
     "chromium": "the browser for the tests of the dashboard",
     "fonts-inter-variable": "the font of its screenshots",
     "curl": "calls its API in a script of the documentation",
