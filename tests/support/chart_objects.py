@@ -25,7 +25,7 @@ def only(*parts: str) -> str:
 def manifests(chart: str | Path, namespace: str, values: Any = None, *flags: str) -> str:
     """Render a chart, given by name or path, to text. Its image comes from REGISTRY unless `values` has `image`."""
     path = CHARTS / chart
-    command = [program("helm"), "template", path.name, path, f"--namespace={namespace}", "--values=-", *flags]
+    command = [str(program("helm")), "template", path.name, str(path), f"--namespace={namespace}", "--values=-", *flags]
     given = json.dumps({"image": {"registry": REGISTRY}, **(values or {})})
     done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

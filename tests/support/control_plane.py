@@ -106,7 +106,7 @@ class ControlPlane:
 
     def kubectl(self, *arguments: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run kubectl with `text` as standard input, without checking its exit status."""
-        command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *arguments]
+        command = [str(program("kubectl")), f"--kubeconfig={self.kubeconfig}", *arguments]
         return subprocess.run(command, input=text, capture_output=True, text=True, timeout=90, check=False)
 
     def apply(self, *documents: Mapping[str, Any] | str) -> None:
