@@ -110,7 +110,7 @@ def create(
     name: NameArgument,
     volumes: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[VOLUME]...", help="The paths or IDs of the volumes, at the primary site."),
+        typer.Argument(metavar="VOLUME", help="The paths or IDs of the volumes, at the primary site."),
     ] = None,
     standby: Annotated[bool, typer.Option("--standby", help="Receive the volumes from the other site.")] = False,
     interval: Annotated[
