@@ -19,8 +19,8 @@ def test_every_mds_rpc_has_an_authorization_rule() -> None:
     modules = [each.name for each in pkgutil.iter_modules(proto.__path__) if each.name.endswith("_pb2")]
     files = [importlib.import_module(f"{proto.__name__}.{name}") for name in modules if name != "volumehost_pb2"]
     services = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
-    # The snapshotclone daemon serves this one.
-    services = [service for service in services if service.name != "Backups"]
+    # The snapshotclone daemon serves these.
+    services = [service for service in services if service.name not in ("Backups", "Replications")]
     methods = {f"/{service.full_name}/{method.name}" for service in services for method in service.methods}
     assert methods == RULES.keys(), "say in curve_storage/mds/api/authorization.py who may call it"
 
