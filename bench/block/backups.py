@@ -15,8 +15,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from bench.block.snapshots import Figure, ratio
-from bench.harness import output
+from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness.cluster import UP_TIMEOUT, LogFunction, progress, workspace
 from curve_storage import keyring
 from curve_storage.block.client.volume import BlockVolume
@@ -117,10 +116,7 @@ def main() -> None:
             figures = asyncio.run(_measure(playground, directory, options.gib * GiB, say))
         finally:
             asyncio.run(playground.down(delete=True))
-    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
-    for figure in figures:
-        table.add_row(*figure.row())
-    output.console(160).print(table)
+    print_figures(figures)
     sys.exit(any("missed" in figure.row() for figure in figures))
 
 

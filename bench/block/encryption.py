@@ -15,8 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from bench.block.snapshots import Figure, ratio
-from bench.harness import block_jobs, output
+from bench.block.snapshots import Figure, print_figures, ratio
+from bench.harness import block_jobs
 from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.proc_stats import cpu_seconds
 from curve_storage import keyring
@@ -68,10 +68,7 @@ def main() -> None:
         keys.write_text(keyring.with_new_key(None, secrets.token_bytes(keyring.KEY_BYTES)).encode())
         with benchmark_cluster(directory, say, disk_size=4 * GiB, sparse=True, encryption_keys=keys) as cluster:
             figures = list(_measure(cluster, options, directory / "fio.json"))
-    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
-    for figure in figures:
-        table.add_row(*figure.row())
-    output.console(160).print(table)
+    print_figures(figures)
     sys.exit(any("missed" in figure.row() for figure in figures))
 
 

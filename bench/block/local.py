@@ -16,8 +16,8 @@ from pathlib import Path
 from statistics import median
 
 from bench.block.databases import mount_xfs
-from bench.block.snapshots import Figure, ratio
-from bench.harness import block_jobs, database_jobs, output
+from bench.block.snapshots import Figure, print_figures, ratio
+from bench.harness import block_jobs, database_jobs
 from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.proc_stats import cpu_seconds
 from bench.peers.sandbox import command
@@ -94,10 +94,7 @@ def main() -> None:
             writes = _measure_writes(cluster, options, directory / "fio.json")
             say("measuring pgbench")
             figures = [writes, _measure_pgbench(cluster, options, directory)]
-    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
-    for figure in figures:
-        table.add_row(*figure.row())
-    output.console(160).print(table)
+    print_figures(figures)
     sys.exit(any("missed" in figure.row() for figure in figures))
 
 

@@ -20,8 +20,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import mean
 
-from bench.block.snapshots import Figure, ratio
-from bench.harness import block_jobs, output
+from bench.block.snapshots import Figure, print_figures, ratio
+from bench.harness import block_jobs
 from bench.harness import replicated_database as database
 from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.database_jobs import postgres_server
@@ -216,10 +216,7 @@ def main() -> None:
         # PostgreSQL refuses to run as root.
         directory.chmod(0o711)
         figures = measure(directory, options, report)
-    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
-    for figure in figures:
-        table.add_row(*figure.row())
-    output.console(160).print(table)
+    print_figures(figures)
     sys.exit(any("missed" in figure.row() for figure in figures))
 
 

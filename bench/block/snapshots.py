@@ -68,6 +68,14 @@ def ratio(title: str, part: float, whole: float, unit: str, **goal: float) -> Fi
     return Figure(title, part / whole, detail=f"{part:,.1f} / {whole:,.1f} {unit}", **goal)
 
 
+def print_figures(figures: list[Figure]) -> None:
+    """Print a table with each result, its goal and whether it meets that goal."""
+    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
+    for figure in figures:
+        table.add_row(*figure.row())
+    output.console(160).print(table)
+
+
 class SnapshotBench:
     """The measurements on one cluster. Each method yields its figures."""
 
@@ -261,10 +269,7 @@ def main() -> None:
             rates = bench.iops_after_snapshot, measure_ceph(options, directory)
             figures.append(ratio("Random writes after a snapshot / those of Ceph RBD", *rates, "IOPS", at_least=3))
     output.write(options.output, [asdict(figure) for figure in figures])
-    table = output.columns(("measure", "result", "goal", "verdict", "from"), left=("measure", "verdict", "from"))
-    for figure in figures:
-        table.add_row(*figure.row())
-    output.console(160).print(table)
+    print_figures(figures)
 
 
 if __name__ == "__main__":
