@@ -28,7 +28,7 @@ class LocalPool:
         self.chunkservers_before = self.chunkserver_containers()
 
     def add(self) -> None:
-        """Add the pool to the release, and wait until the scheduler sees its free space on every node."""
+        """Add the local pool with a Helm upgrade, and wait until every node's free space is published."""
         box, installation = self._box, self._installation
         storage = installation.values["cluster"]["spec"]["storage"]
         storage["pools"] = [{"name": "default"}, {"name": POOL, "local": True}]

@@ -56,7 +56,7 @@ class _Domain(NamedTuple):
 
 @dataclass(frozen=True)
 class _Availability:
-    """Which daemons of one pool, or of etcd, are down, by failure domain.
+    """Records which daemons of one pool or of etcd are down, and the failure domain of each.
 
     Attributes:
         domains: The failure domain of each daemon.

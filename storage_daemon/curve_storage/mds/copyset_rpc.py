@@ -92,7 +92,10 @@ class CopysetCaller:
         self._outages: dict[str, tuple[float, float]] = {}
 
     def _slot(self, key: CopysetKey) -> asyncio.Semaphore:
-        """Return the concurrency limit of a copyset. A local pool has its own, so that it cannot hold up the others."""
+        """Return the semaphore that limits concurrent requests to a copyset.
+
+        Each local pool has its own, so that a hung local disk cannot delay requests to other pools.
+        """
         return self._slots[key[0] if self._locate(key).is_local else 0]
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:

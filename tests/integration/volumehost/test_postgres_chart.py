@@ -64,7 +64,7 @@ class Database:
         return pod
 
     def move_wal_to_new_volume(self, pod: LocalPod) -> int:
-        """Move the WAL of a stopped member, and return the ID of the new volume's data process."""
+        """Move a stopped PostgreSQL server's WAL to a new volume, and return the PID that serves that volume."""
         number, wal, mount = 100, pod.volume / "postgres/pg_wal", pod.volume / "wal"
         self._node.create(number, GiB)
         self._node.format_and_mount(self._node.attach(number).device, mount)

@@ -126,7 +126,7 @@ async def test_get_capacity_reports_largest_volume_that_can_be_created(
 
 @pytest.mark.parametrize("key", [node_key(DRIVER), "zone"])
 async def test_scheduler_leaves_the_admission_to_a_replicated_pool_to_the_mds(driver: Driver, key: str) -> None:
-    """A PVC that is restored in place of a deleted one can be larger than what the pool has left."""
+    """GetCapacity does not limit a volume's size, because a restored PVC may reuse the space of a deleted one."""
     await driver.create("large", 70 * GiB)
     request = csi.GetCapacityRequest(accessible_topology={"segments": {key: "n1"}})
     reply = await driver.controller.GetCapacity(request)

@@ -20,7 +20,7 @@ from tests.unit.operator.test_pools import condition
 DISK = {"path": "/local", "pool": "local"}
 POOLS = [{"name": "default", "replicas": 1}, {"name": "local", "local": True}]
 LOCAL = [names.chunkserver_name("demo", f"n{number}", "/local") for number in range(4)]
-"""The local chunkservers. The one on node N has the ID N + 1. The default pool is on n4."""
+"""The names of the local chunkservers on nodes n0 to n3, whose IDs are 1 to 4. The default pool is on n4."""
 
 
 @pytest.fixture(scope="module")

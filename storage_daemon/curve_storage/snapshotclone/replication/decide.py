@@ -77,14 +77,14 @@ class Publish:
 
 @dataclass(frozen=True)
 class Receive:
-    """Return the volumes to the offer's base, apply its changes, and take the snapshots of its point."""
+    """Revert the standby's volumes to the last common point, apply the offered changes, and take a snapshot."""
 
     offer: Offer
 
 
 @dataclass(frozen=True)
 class DeletePoints:
-    """Delete the snapshots of these points."""
+    """Delete this site's volume snapshots for the listed recovery points."""
 
     points: tuple[PointId, ...]
 
