@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -76,6 +76,11 @@ class KvStore:
     def _open_for_writing(self) -> None:
         with _translate_errors(self.path):
             opened = self._database(AccessType.read_write())
+        # Evict the blocks of the table files that a compaction has deleted. Otherwise they would fill the whole cache,
+        # however small the database is. `Options` has no setter for this, and 10,000 means to try every block.
+        # The call also saves the options in a file. If that fails, the option still applies and the database works.
+        with suppress(Exception):
+            opened.set_options({"uncache_aggressiveness": "10000"})
         self.close()
         self._db, self._writable = opened, True
 
