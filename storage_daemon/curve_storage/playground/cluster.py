@@ -543,7 +543,12 @@ class Playground:
         for kind in ("keeper", "fs-worker", "snapshotclone", "metaserver", "chunkserver", "mds", "etcd"):
             left += terminate(kinds.get(kind, []))
         left += terminate(find_marked(layout.state.mark))
-        return [f"process {known.pid} did not exit after SIGKILL" for known in left if is_alive(known)]
+        names = {layout.state.identity(name): name for name in layout.state.processes}
+        return [
+            f"{names.get(known, 'a data process')} (PID {known.pid}) did not exit after SIGKILL"
+            for known in dict.fromkeys(left)
+            if is_alive(known)
+        ]
 
     def kill_all(self) -> int:
         """Send SIGKILL to all processes to simulate a crash, wait for them to exit, and return their number."""
