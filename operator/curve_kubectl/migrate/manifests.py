@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from curve_kubectl.migrate.state import Manifest, Migration, Request, class_of, lacks_node, name_of
@@ -59,10 +60,18 @@ def _temporary_metadata(request: Request, name: str) -> dict[str, Any]:
     return {"namespace": request.curve_namespace, "name": name, "labels": labels, "annotations": annotations}
 
 
-def build_final_claim(migration: Migration, destination: Manifest) -> dict[str, Any]:
-    """Return the PVC that replaces the original one."""
+def build_final_claim(
+    migration: Migration, destination: Manifest, deleted_owners: Collection[str] = ()
+) -> dict[str, Any]:
+    """Return the PVC that replaces the original one.
+
+    It lacks the owners with the UIDs `deleted_owners`, for which the garbage collector would delete it at once.
+    """
+    metadata = dict(migration.claim["metadata"])
+    if deleted_owners:
+        metadata["ownerReferences"] = [each for each in migration.owners if each["uid"] not in deleted_owners]
     size = min(migration.size or requested_size(migration.claim), capacity_of(destination), key=parse_bytes)
-    return _build_claim(migration.claim["metadata"], migration, size, **_binding_fields(destination))
+    return _build_claim(metadata, migration, size, **_binding_fields(destination))
 
 
 def build_source_claim(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.plan import Step, choose_step, explain_cancelling
-from curve_kubectl.migrate.state import Manifest, Observed, Request, find_migration, name_of, phase_of
+from curve_kubectl.migrate.state import Manifest, Observed, Request, find_migration, is_deleting, name_of, phase_of
 from curve_operator import names
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
@@ -71,7 +71,7 @@ class Migrator:
                 self._pause_after(error, succeeded)
                 continue
             if step.action == "wait":
-                time.sleep(_MAX_POLL_SECONDS if observed.pod_report else 1.0)
+                time.sleep(_MAX_POLL_SECONDS if observed.pod_report or observed.pod_warning else 1.0)
             succeeded = time.monotonic()
 
     def choose(self, observed: Observed) -> Step:
@@ -109,9 +109,11 @@ class Migrator:
         observed = Observed(claim, labelled, volumes, self._user.get("pods"), temporary)
         if found:
             migration = found[1]
+            if claim is None:
+                deleted = [each["uid"] for each in migration.owners if not self._owner_exists(each)]
+                observed = replace(observed, deleted_owners=deleted)
             pod = temporary.get(migration.pod) or temporary.get(migration.binding_pod)
-            report = self._read_report(pod, temporary) if pod and not migration.destination else ""
-            return replace(observed, pod_report=report)
+            return self._add_report(observed, pod) if pod and not migration.destination else observed
         unclaimed = {name_of(each): each for each in self._user.get("pv") if not each["spec"].get("claimRef")}
         observed = replace(observed, volumes=unclaimed | volumes)
         replications = []
@@ -121,18 +123,27 @@ class Migrator:
         quotas = self._user.get("resourcequotas")
         return replace(observed, classes=classes, quotas=quotas, replications=replications, drivers=self._drivers)
 
-    def _read_report(self, pod: Manifest, temporary: Mapping[str, Manifest]) -> str:
+    def _owner_exists(self, reference: Manifest) -> bool:
+        group = reference["apiVersion"].rpartition("/")[0]
+        try:
+            owner = self._user.find(f"{reference['kind']}.{group}".rstrip("."), reference["name"])
+        except NotFound:  # The owner's CustomResourceDefinition has been deleted.
+            return False
+        return owner is not None and owner["metadata"]["uid"] == reference["uid"] and not is_deleting(owner)
+
+    def _add_report(self, observed: Observed, pod: Manifest) -> Observed:
         if phase_of(pod) == "Pending":
-            pending = {each["metadata"]["uid"] for each in temporary.values() if phase_of(each) == "Pending"}
+            pending = {each["metadata"]["uid"] for each in observed.temporary.values() if phase_of(each) == "Pending"}
             events = self._curve.get("events", "--field-selector=type=Warning")
             latest = {each["involvedObject"].get("uid"): each["message"] for each in events}
             # A PVC's warning usually explains that of the pod.
             order = sorted(pending & latest.keys(), key=lambda uid: uid == pod["metadata"]["uid"])
-            return printable(latest[order[0]]) if order else ""
+            return replace(observed, pod_warning=printable(latest[order[0]]) if order else "")
         try:
-            return printable(self._curve.run("logs", name_of(pod), "--container=copy", "--tail=1").strip())
+            line = self._curve.run("logs", name_of(pod), "--container=copy", "--tail=1")
         except CurveError as error:
-            return f"cannot read the log of the pod {name_of(pod)}: {error.what}"
+            return replace(observed, pod_warning=f"(cannot read the log of the pod {name_of(pod)}: {error.what})")
+        return replace(observed, pod_report=printable(line.strip()))
 
     def _check_admission(self, step: Step) -> None:
         """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step."""

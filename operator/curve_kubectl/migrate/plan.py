@@ -8,7 +8,7 @@ which the next step deletes.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -68,7 +68,7 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         CurveError: The migration cannot begin, or cannot continue without the user.
     """
     found = find_migration(observed.labelled)
-    if step := _delete_leftover(observed, found[1] if found else None):
+    if step := _delete_leftover(observed, _find_needed_names(*found) if found else ()):
         return step
     if found is None:
         return _start(request, observed, is_new_command=is_new_command)
@@ -114,18 +114,17 @@ def _cancel(
 ) -> Step:
     """Return the step that releases an earlier destination, or else the one that makes the source the destination."""
     has_original = _find_original(observed, migration) is not None
-    # A volume that stayed reserved would give its stale data to the next PVC of this name. No PVC has the volume's UID.
     if destination and destination["spec"]["claimRef"].get("uid") != destination["metadata"]["uid"]:
         # Only the original PVC proves that no pod has written to the copy.
         is_unused_copy = has_original and not migration.back_to
         return _patch(
             destination,
             f"{'discarding the unused copy' if is_unused_copy else 'retaining'} pv/{name_of(destination)}",
-            None if is_unused_copy else {"labels": {MIGRATION_KEY: request.key}},
-            claimRef=_reference(request.namespace, request.name, destination["metadata"]["uid"]),
+            {"labels": {MIGRATION_KEY: None if is_unused_copy else request.key}},
+            claimRef=_unbindable_reference(request, destination),
             persistentVolumeReclaimPolicy="Delete" if is_unused_copy else "Retain",
         )
-    # If the recorded owner of a deleted PVC is gone too, the garbage collector deletes the new PVC at once.
+    # Whatever has deleted the PVC may delete the new one too.
     policy = migration.source_policy if has_original else "Retain"
     cancelled = replace(migration, destination=name_of(source), destination_policy=policy, size="")
     return _record(source, cancelled, "cancelling the migration")
@@ -161,10 +160,23 @@ def _reference(namespace: str, name: str, uid: str | None = None) -> dict[str, s
     return {"namespace": namespace, "name": name, "uid": uid, "resourceVersion": None}
 
 
-def _delete_leftover(observed: Observed, migration: Migration | None) -> Step | None:
-    """Return a step that removes a temporary object of a migration that has ended, if there is any."""
+def _unbindable_reference(request: Request, volume: Manifest) -> dict[str, str | None]:
+    """Return the patch of a `claimRef` that keeps a volume's stale data from the next PVC of the migrated name."""
+    # No PVC has the volume's UID.
+    return _reference(request.namespace, request.name, volume["metadata"]["uid"])
+
+
+def _find_needed_names(source: Manifest, migration: Migration) -> Collection[str]:
+    """Return the names of the temporary objects that a migration still needs."""
+    if migration.destination and migration.destination != name_of(source):
+        return (migration.target_claim,)
+    return (migration.source_claim, migration.target_claim, migration.pod, migration.binding_pod)
+
+
+def _delete_leftover(observed: Observed, needed: Collection[str]) -> Step | None:
+    """Return a step that removes a temporary object whose name is not in `needed`, if there is any."""
     for name, item in sorted(observed.temporary.items()):
-        if is_deleting(item) or (migration and name.startswith(migration.prefix)):
+        if is_deleting(item) or name in needed:
             continue
         if volume := observed.volume_of(item):
             is_copy = name.endswith("-target") and is_provisioned(volume) and not has_existed_before_claim(volume)
@@ -177,12 +189,15 @@ def _delete_leftover(observed: Observed, migration: Migration | None) -> Step | 
 
 def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
     claim, source = checks.find_source(observed)
+    if step := _release_old_volume(request, observed):
+        return step
+    if request.back_to in ("", name_of(source)):
+        _check_old_volumes(request, observed)
     if request.back_to == name_of(source) or (
         request.to_class
         and request.to_class == class_of(source)
         and (request.to_class == class_of(claim) or not is_new_command)
     ):
-        _check_old_volumes(request, observed)
         return Step("done", _summarize(request, observed, claim, source))
     if not is_new_command:
         raise FailedPrecondition("another command has cancelled the migration", todo="Repeat it if it is still wanted")
@@ -217,6 +232,14 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     return Step(step.action, step.message, step.subject, step.patch, planned)
 
 
+def _release_old_volume(request: Request, observed: Observed) -> Step | None:
+    """Return a step that ends the reservation of a destination whose record was lost, if there is any."""
+    for old in observed.labelled:
+        if is_reserved_for(old, request.namespace, request.name) and not old["spec"]["claimRef"].get("uid"):
+            return _patch(old, f"retaining pv/{name_of(old)}", claimRef=_unbindable_reference(request, old))
+    return None
+
+
 def _check_old_volumes(request: Request, observed: Observed) -> None:
     for old in observed.labelled:
         if MIGRATION_DIVERGED_KEY in old["metadata"].get("annotations", {}):
@@ -243,7 +266,7 @@ def _copy(request: Request, observed: Observed, source: Manifest, migration: Mig
     if migration.back_to:
         return _decide(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
     source_claim = observed.temporary.get(migration.source_claim)
-    if step := _reserve(source, request.curve_namespace, migration.source_claim, source_claim):
+    if step := _reserve(request, source, request.curve_namespace, migration.source_claim, source_claim):
         return step
     pod = observed.temporary.get(migration.pod)
     for item in _build_claims(request, source, migration):
@@ -258,7 +281,7 @@ def _copy(request: Request, observed: Observed, source: Manifest, migration: Mig
     if target is None:
         if binding_pod is None:
             return Step("create", "waiting for the new volume.", manifests.build_binding_pod(request, migration))
-        return Step("wait", "waiting for the new volume.", warning=observed.pod_report)
+        return Step("wait", "waiting for the new volume.", warning=observed.pod_warning)
     if has_existed_before_claim(target):
         raise FailedPrecondition(
             f"cannot copy to pv/{name_of(target)}: Kubernetes has chosen this existing volume instead of a new one",
@@ -275,15 +298,15 @@ def _copy(request: Request, observed: Observed, source: Manifest, migration: Mig
         if retry:
             return Step("delete", "repeating the copy, which has failed", pod)
         raise FailedPrecondition(
-            f"the copy has failed: {pod['status'].get('message') or observed.pod_report}",
+            f"the copy has failed: {pod['status'].get('message') or observed.pod_report or observed.pod_warning}",
             todo=f"The old volume is unchanged. Repeat the command to try again. {explain_cancelling(request, source)}",
         )
     if phase_of(pod) == "Succeeded":
         policy = "Retain" if migration.source_policy == "Retain" else policy_of(target)
-        return _decide(observed, source, migration, name_of(target), policy, observed.pod_report)
+        return _decide(observed, source, migration, name_of(target), policy, observed.pod_report or "copied")
     if phase_of(pod) == "Pending":
-        return Step("wait", f"waiting for the pod {migration.pod} to start.", warning=observed.pod_report)
-    return Step("wait", observed.pod_report or "copying")
+        return Step("wait", f"waiting for the pod {migration.pod} to start.", warning=observed.pod_warning)
+    return Step("wait", observed.pod_report or "copying", warning=observed.pod_warning)
 
 
 def _wait_for_deletion(pods: Sequence[str]) -> Step:
@@ -299,7 +322,9 @@ def _decide(
     return _record(source, replace(migration, destination=destination, destination_policy=policy), message)
 
 
-def _reserve(volume: Manifest, namespace: str, name: str, claim: Manifest | None, **spec: Any) -> Step | None:
+def _reserve(
+    request: Request, volume: Manifest, namespace: str, name: str, claim: Manifest | None, **spec: Any
+) -> Step | None:
     """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
     is_candidate = claim is not None and claim["spec"].get("volumeName", name_of(volume)) == name_of(volume)
     uid = claim["metadata"]["uid"] if claim and is_candidate else None
@@ -307,9 +332,14 @@ def _reserve(volume: Manifest, namespace: str, name: str, claim: Manifest | None
     needed = uid if claim and phase_of(claim) != "Pending" else None
     if is_reserved_for(volume, namespace, name) and volume["spec"]["claimRef"].get("uid") in (uid, needed):
         return None
-    message = f"reserving pv/{name_of(volume)} for the PVC"
     return _patch(
-        volume, message, claimRef=_reference(namespace, name, needed), persistentVolumeReclaimPolicy="Retain", **spec
+        volume,
+        f"reserving pv/{name_of(volume)} for the PVC",
+        # The label lets a later command find the reservation even if the record has been lost.
+        {"labels": {MIGRATION_KEY: request.key}},
+        claimRef=_reference(namespace, name, needed),
+        persistentVolumeReclaimPolicy="Retain",
+        **spec,
     )
 
 
@@ -318,12 +348,18 @@ def _switch(
 ) -> Step:
     """Return the next step towards a PVC that is bound to the destination, and finally the one that ends the record."""
     claim = observed.claim
+    is_cancelled = name_of(destination) == name_of(source)
+    # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
+    # the temporary PVC of the source until no pod uses it, and no pod can start without that PVC.
+    if not is_cancelled and migration.source_claim in observed.temporary:
+        return _wait_for_deletion([f"{request.curve_namespace}/{migration.pod}"])
     # The volume for a read-only PVC was provisioned as a writable one.
-    modes = {"accessModes": migration.claim["spec"]["accessModes"]} if name_of(destination) != name_of(source) else {}
-    if step := _reserve(destination, request.namespace, request.name, claim, **modes):
+    modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
+    if step := _reserve(request, destination, request.namespace, request.name, claim, **modes):
         return step
     if claim is None:
-        return Step("create", "creating the PVC again", manifests.build_final_claim(migration, destination))
+        final = manifests.build_final_claim(migration, destination, observed.deleted_owners)
+        return Step("create", "creating the PVC again", final)
     if is_deleting(claim):
         if users := checks.find_users(request, observed):
             return _wait_for_deletion(users)
@@ -339,6 +375,9 @@ def _switch(
         # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
         if phase_of(destination) != "Available":
             return Step("wait", f"waiting for pv/{name_of(destination)} to become available")
+        # A lost PVC cannot get its volume back without a new version, which defeats a deletion that arrives late.
+        if phase_of(claim) != "Lost":
+            return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{name_of(source)}")
         return Step("delete", "deleting the PVC, whose volume is retained", claim)
     if observed.volume_of(claim) is None:
         return Step("wait", "waiting for Kubernetes to bind the PVC")

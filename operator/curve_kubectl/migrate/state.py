@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -69,6 +69,11 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
     destination_policy: str = ""
 
     @property
+    def owners(self) -> list[Manifest]:
+        """The `ownerReferences` of the original PVC."""
+        return list(self.claim["metadata"].get("ownerReferences", ()))
+
+    @property
     def source_claim(self) -> str:
         return f"{self.prefix}-source"
 
@@ -106,12 +111,14 @@ class Observed:
     The fields from `classes` on are read only while no migration is recorded.
 
     Attributes:
-        labelled: The PVC's old PersistentVolumes, and the source of its unfinished migration.
+        labelled: The PVC's old PersistentVolumes, and the source and reserved destination of its unfinished migration.
         volumes: By name, those and the PersistentVolumes that the record and the PVCs refer to. While no migration
             is recorded, also those without a `claimRef`.
         pods: The pods of the PVC's namespace.
         temporary: The temporary pods and PVCs, by name.
-        pod_report: The last line in the log of the pod that copies, or the warnings that explain why it is pending.
+        pod_report: The last line in the log of the pod that copies.
+        pod_warning: Why that pod is pending, or why its log cannot be read.
+        deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that no longer exist.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
     """
 
@@ -121,6 +128,8 @@ class Observed:
     pods: Sequence[Manifest] = ()
     temporary: Mapping[str, Manifest] = field(default_factory=dict)
     pod_report: str = ""
+    pod_warning: str = ""
+    deleted_owners: Collection[str] = ()
     classes: Mapping[str, Manifest] = field(default_factory=dict)
     quotas: Sequence[Manifest] = ()
     replications: Sequence[Manifest] = ()

@@ -193,6 +193,25 @@ def test_cancelled_migration_leaves_the_same_claim_and_defeats_a_late_decision(t
     tenant.assert_uses("other", "Delete")
 
 
+def test_new_claim_keeps_only_the_owners_that_still_exist(tenant: Tenant) -> None:
+    revision = item("ControllerRevision", f"{tenant.name}/kept", "apps/v1", revision=1, data={})
+    replaced = item("ConfigMap", f"{tenant.name}/replaced")
+    tenant.plane.apply(revision, replaced)
+    owners = [
+        {key: each[key] for key in ("apiVersion", "kind")} | {key: each["metadata"][key] for key in ("name", "uid")}
+        for each in tenant.kubectl.get("controllerrevision/kept", "configmap/replaced")
+    ]
+    unknown = {"apiVersion": "example.com/v1", "kind": "Removed", "name": "any", "uid": "1"}
+    patch = {"metadata": {"ownerReferences": [*owners, unknown]}}
+    tenant.kubectl.run("patch", "pvc/data", "--type=merge", f"--patch={json.dumps(patch)}")
+    tenant.take_steps(tenant.move, until=creates_claim)
+    tenant.kubectl.run("delete", "configmap/replaced")
+    tenant.plane.apply(replaced)
+    await_free_quota(tenant)
+    tenant.take_steps(tenant.move)
+    assert tenant.claim()["metadata"]["ownerReferences"] == owners[:1]
+
+
 def test_existing_volume_that_kubernetes_chooses_as_the_target_is_retained(tenant: Tenant) -> None:
     creation = tenant.take_steps(tenant.move, until=lambda step: step.subject and "-target" in name_of(step.subject))
     spec = {

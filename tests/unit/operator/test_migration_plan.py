@@ -61,6 +61,7 @@ class Kubernetes:
         self.stored = {"old": 1}
         self.acknowledged = 1
         self.copy_fails = self.waits_for_consumer = False
+        self.deleted_owners: list[str] = []
         self._numbers = count(1)
         self.create(manifest())
         self._provision(self.claim, "old")
@@ -94,7 +95,8 @@ class Kubernetes:
         temporary = {name: each for name, each in objects.items() if name.startswith("migrate-")}
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
-        return Observed(objects.get("data"), labelled, volumes, pods, temporary, "", CLASSES, drivers=drivers, **fields)
+        fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners}
+        return Observed(objects.get("data"), labelled, volumes, pods, temporary, **fields)
 
     def take(self, step: Step) -> None:
         if step.action == "create":
@@ -226,7 +228,14 @@ class Command:
         return ""
 
 
-STEPS = 22
+def reserve_copy(cluster: Kubernetes) -> None:
+    """Migrate until the copy is reserved for the name of the PVC."""
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: command.choose().message.startswith("reserving pv/pvc-"))
+    command.run(1)
+
+
+STEPS = 24
 
 
 @pytest.mark.parametrize("steps", range(STEPS + 1))
@@ -275,6 +284,10 @@ def test_no_write_is_lost_among_concurrent_commands_pods_and_a_controller_that_c
                 cluster.objects.pop("app", None)
         elif draw < 0.66:
             cluster.create(manifest())
+        elif draw < 0.665:
+            # A drain deletes the temporary pods.
+            for pod in cluster.of_kind("Pod"):
+                cluster.delete(name_of(pod))
         elif draw < 0.68:
             # Going back after a finished migration discards writes by design, so this only cancels.
             found = find_migration(cluster.observe().labelled)
@@ -369,7 +382,7 @@ def test_copy_is_not_used_if_the_source_was_given_back_to_the_claim_in_the_meant
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-@pytest.mark.parametrize("steps", [0, 1])
+@pytest.mark.parametrize("steps", range(4))
 def test_verified_copy_is_not_used_if_the_source_was_given_back_afterwards(steps: int, is_deleted: bool) -> None:
     cluster = Kubernetes()
     command = Command(cluster, MOVE)
@@ -390,17 +403,17 @@ def test_verified_copy_is_not_used_if_the_source_was_given_back_afterwards(steps
 
 
 @pytest.mark.parametrize("goes_back", [False, True])
-def test_stale_copy_that_a_controller_has_bound_is_reported_until_the_user_chooses(goes_back: bool) -> None:
+@pytest.mark.parametrize("storage_class", ["block", "other"])
+def test_stale_copy_that_a_controller_has_bound_is_reported_until_the_user_chooses(
+    storage_class: str, goes_back: bool
+) -> None:
     cluster = Kubernetes()
-    Command(cluster, MOVE).run(
-        until=lambda: (found := find_migration(cluster.observe().labelled)) and found[1].destination
-    )
-    Command(cluster, MOVE).run(1)
+    reserve_copy(cluster)
     cluster.update("old", spec={"claimRef": refer_to(cluster.claim)})
     cluster.start_application()
     cluster.settle()
     del cluster.objects["app"], cluster.objects["data"]
-    cluster.create(manifest(storageClassName="block"))
+    cluster.create(manifest(storageClassName=storage_class))
     cluster.settle()
     for _ in range(2):
         with pytest.raises(FailedPrecondition, match=r"pv/old may have newer data.*--back-to old"):
@@ -424,13 +437,69 @@ def test_deletion_of_the_claim_that_arrives_after_a_cancellation_has_no_effect()
     cluster.assert_intact("other", volumes=1)
 
 
-def test_changing_warning_about_a_pending_pod_is_no_progress() -> None:
+def test_claim_is_not_deleted_in_a_version_that_it_would_still_have_after_a_cancellation() -> None:
+    """Kubernetes notices only at its next resync that a PVC has lost its volume."""
+    cluster = Kubernetes()
+    Command(cluster, MOVE).run()
+    command = Command(cluster, BACK)
+    for _ in range(STEPS):
+        cluster.take(command.choose())
+        for volume in cluster.of_kind(VOLUME):
+            cluster.reconcile(name_of(volume))
+    assert phase_of(cluster.claim) == "Bound" and "deletionTimestamp" not in cluster.claim["metadata"]
+    assert command.run()
+    cluster.assert_intact("other", volumes=2)
+
+
+def test_copy_that_another_command_has_started_again_ends_before_the_claim_gets_the_volume() -> None:
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
+    decision = command.choose()
+    (pod,) = map(name_of, cluster.of_kind("Pod"))
+    del cluster.objects[pod]
+    cluster.take(Command(cluster, MOVE).choose())
+    cluster.reconcile(pod)
+    cluster.take(decision)
+    for _ in range(STEPS):
+        cluster.take(command.choose())
+        for item in (*cluster.of_kind(VOLUME), *cluster.of_kind(CLAIM)):
+            cluster.reconcile(name_of(item))
+    assert (phase_of(cluster.objects[pod]), phase_of(cluster.claim)) == ("Running", "Lost")
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
+
+
+@pytest.mark.parametrize("request_", [MOVE, BACK])
+def test_new_claim_does_not_get_an_owner_that_was_deleted_during_the_copy(request_: Request) -> None:
+    cluster = Kubernetes()
+    Command(cluster, MOVE).run(4)
+    cluster.deleted_owners = [OWNERS[0]["uid"]]
+    cluster.delete("data")
+    assert Command(cluster, request_).run()
+    assert cluster.claim["metadata"]["ownerReferences"] == []
+
+
+def test_reserved_copy_is_released_if_the_record_is_lost() -> None:
+    cluster = Kubernetes()
+    reserve_copy(cluster)
+    reverted = {"labels": None, "annotations": {MIGRATION_KEY: None}}
+    cluster.update("old", metadata=reverted, spec={"claimRef": refer_to(cluster.claim)})
+    cluster.settle()
+    assert "is retained" in Command(cluster, BACK).run()
+    cluster.assert_intact("other", volumes=2)
+
+
+@pytest.mark.parametrize("phase", ["Pending", "Running"])
+def test_changing_warning_about_the_pod_is_no_progress(phase: str) -> None:
     cluster = Kubernetes()
     command = Command(cluster, MOVE)
     command.run(until=lambda: command.choose().message == "creating the pod that copies")
-    cluster.take(command.choose())
+    creation = command.choose()
+    cluster.take(creation)
+    cluster.update(name_of(creation.subject), status={"phase": phase})
     first, second = (
-        choose_step(MOVE, replace(cluster.observe(), pod_report=text), is_new_command=False) for text in "ab"
+        choose_step(MOVE, replace(cluster.observe(), pod_warning=text), is_new_command=False) for text in "ab"
     )
     assert (first.message, first.warning, second.warning) == (second.message, "a", "b")
 
