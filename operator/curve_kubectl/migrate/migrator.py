@@ -110,7 +110,7 @@ class Migrator:
         if found:
             migration = found[1]
             if claim is None:
-                deleted = [each["uid"] for each in migration.owners if not self._owner_exists(each)]
+                deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
             pod = temporary.get(migration.pod) or temporary.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
@@ -123,13 +123,15 @@ class Migrator:
         quotas = self._user.get("resourcequotas")
         return replace(observed, classes=classes, quotas=quotas, replications=replications, drivers=self._drivers)
 
-    def _owner_exists(self, reference: Manifest) -> bool:
+    def _is_owner_deleted(self, reference: Manifest) -> bool:
         group = reference["apiVersion"].rpartition("/")[0]
         try:
             owner = self._user.find(f"{reference['kind']}.{group}".rstrip("."), reference["name"])
         except NotFound:  # The owner's CustomResourceDefinition has been deleted.
+            return True
+        except CurveError:  # The suspended operator may serve a conversion webhook. The PVC must not wait for it.
             return False
-        return owner is not None and owner["metadata"]["uid"] == reference["uid"] and not is_deleting(owner)
+        return owner is None or owner["metadata"]["uid"] != reference["uid"] or is_deleting(owner)
 
     def _add_report(self, observed: Observed, pod: Manifest) -> Observed:
         if phase_of(pod) == "Pending":

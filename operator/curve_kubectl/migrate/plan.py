@@ -8,7 +8,7 @@ which the next step deletes.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -68,11 +68,11 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         CurveError: The migration cannot begin, or cannot continue without the user.
     """
     found = find_migration(observed.labelled)
-    if step := _delete_leftover(observed, _find_needed_names(*found) if found else ()):
-        return step
     if found is None:
-        return _start(request, observed, is_new_command=is_new_command)
+        return _delete_leftover(observed, None) or _start(request, observed, is_new_command=is_new_command)
     source, migration = found
+    if step := _delete_leftover(observed, migration, name_of(source)):
+        return step
     destination = observed.volumes.get(migration.destination)
     is_cancelled = migration.destination == name_of(source)
     has_destination = destination is not None and (is_cancelled or _is_usable(request, migration, destination))
@@ -166,21 +166,24 @@ def _unbindable_reference(request: Request, volume: Manifest) -> dict[str, str |
     return _reference(request.namespace, request.name, volume["metadata"]["uid"])
 
 
-def _find_needed_names(source: Manifest, migration: Migration) -> Collection[str]:
-    """Return the names of the temporary objects that a migration still needs."""
-    if migration.destination and migration.destination != name_of(source):
-        return (migration.target_claim,)
-    return (migration.source_claim, migration.target_claim, migration.pod, migration.binding_pod)
-
-
-def _delete_leftover(observed: Observed, needed: Collection[str]) -> Step | None:
-    """Return a step that removes a temporary object whose name is not in `needed`, if there is any."""
+def _delete_leftover(observed: Observed, migration: Migration | None, source_name: str = "") -> Step | None:
+    """Return a step that removes a temporary object which no migration needs any more, if there is any."""
+    needed: set[str] = set()
+    if migration:
+        # While the source is bound, Kubernetes does not delete it, and with it the record.
+        needed = {migration.source_claim}
+        if migration.destination in ("", source_name):
+            needed |= {migration.target_claim, migration.pod, migration.binding_pod}
     for name, item in sorted(observed.temporary.items()):
         if is_deleting(item) or name in needed:
             continue
         if volume := observed.volume_of(item):
             is_copy = name.endswith("-target") and is_provisioned(volume) and not has_existed_before_claim(volume)
-            policy, action = ("Delete", "discarding the unused copy") if is_copy else ("Retain", "retaining")
+            # If the record and the PVC's volume are both gone, the copy may be all that is left.
+            is_unused = name_of(volume) != migration.destination if migration else observed.volume_of(observed.claim)
+            policy, action = (
+                ("Delete", "discarding the unused copy") if is_copy and is_unused else ("Retain", "retaining")
+            )
             if policy_of(volume) != policy:
                 return _patch(volume, f"{action} pv/{name_of(volume)}", persistentVolumeReclaimPolicy=policy)
         return Step("delete", "deleting the temporary pod and PVCs", item)
@@ -350,8 +353,8 @@ def _switch(
     claim = observed.claim
     is_cancelled = name_of(destination) == name_of(source)
     # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
-    # the temporary PVC of the source until no pod uses it, and no pod can start without that PVC.
-    if not is_cancelled and migration.source_claim in observed.temporary:
+    # the temporary PVC of the copy until no pod uses it, and no pod can start without that PVC.
+    if not is_cancelled and migration.target_claim in observed.temporary:
         return _wait_for_deletion([f"{request.curve_namespace}/{migration.pod}"])
     # The volume for a read-only PVC was provisioned as a writable one.
     modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
@@ -375,8 +378,8 @@ def _switch(
         # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
         if phase_of(destination) != "Available":
             return Step("wait", f"waiting for pv/{name_of(destination)} to become available")
-        # A lost PVC cannot get its volume back without a new version, which defeats a deletion that arrives late.
-        if phase_of(claim) != "Lost":
+        # An unbound PVC cannot get its volume back without a new version, which defeats a deletion that arrives late.
+        if phase_of(claim) == "Bound":
             return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{name_of(source)}")
         return Step("delete", "deleting the PVC, whose volume is retained", claim)
     if observed.volume_of(claim) is None:

@@ -115,7 +115,8 @@ class Kubernetes:
     def reconcile(self, name: str) -> None:
         item = self.objects[name]
         if "deletionTimestamp" in item["metadata"]:
-            if not any(name in self._claims_of(pod) for pod in self.of_kind("Pod")):
+            is_bound = any(refer_to(each) == item["spec"].get("claimRef") for each in self.of_kind(CLAIM))
+            if not is_bound and not any(name in self._claims_of(pod) for pod in self.of_kind("Pod")):
                 del self.objects[name]
         else:
             {CLAIM: self._bind, VOLUME: self._reclaim, "Pod": self._run}[item["kind"]](item)
@@ -538,7 +539,30 @@ def test_source_whose_record_and_policy_were_reverted_survives_the_cleanup() -> 
     with pytest.raises(FailedPrecondition, match="not bound"):
         Command(cluster, MOVE).run()
     cluster.settle()
-    assert cluster.stored == {"old": 1}
+    assert cluster.stored["old"] == 1
+
+
+def test_source_that_is_deleted_during_the_copy_lasts_until_the_claim_has_the_copy() -> None:
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(4)
+    cluster.delete("old")
+    assert command.run()
+    cluster.settle()
+    assert "old" not in cluster.objects and cluster.stored[cluster.claim["spec"]["volumeName"]] == 1
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_verified_copy_is_retained_if_the_source_disappears_with_the_record(steps: int) -> None:
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
+    command.run(steps)
+    del cluster.objects["old"], cluster.stored["old"]
+    with pytest.raises(FailedPrecondition, match="not bound"):
+        Command(cluster, MOVE).run()
+    cluster.settle()
+    assert list(cluster.stored.values()) == [1]
 
 
 @pytest.mark.parametrize(("affinity", "is_required"), [({}, True), ({"nodeAffinity": {"required": {}}}, False)])
