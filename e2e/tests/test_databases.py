@@ -198,7 +198,7 @@ class TestMySql:
             current = mysql.sql(mysql.source, "SHOW MASTER STATUS").split()[0]
             return "binlog.000001" not in mysql.sql(mysql.source, f"PURGE BINARY LOGS TO '{current}'; SHOW BINARY LOGS")
 
-        # Without the first log, a replica that started empty could never catch up.
+        # The first log of a source that has run for long has expired.
         mysql.sql(mysql.source, "FLUSH BINARY LOGS")
         mysql.await_replication(mysql.replica)
         mysql.box.wait("first binary log purged", purge_first_log, every=1)
@@ -210,6 +210,7 @@ class TestMySql:
         print(f"MariaDB: a cloned replica caught up {seconds:.0f} s after the snapshot, with {load.verify()} commits")
         mysql.await_replication("mysql-replica-1")
         assert mysql.checksums("mysql-replica-1") == mysql.checksums(mysql.source)
+        assert "The volume is empty" not in mysql.box.kubectl("logs", "mysql-replica-1", "--all-containers")
 
     def test_replica_that_is_ahead_of_its_restored_source_never_becomes_ready_again(
         self, box: KubeCluster, mysql: MySql, guides: Guides

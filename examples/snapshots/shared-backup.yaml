@@ -1,4 +1,4 @@
-# A backup of the PVC in shared-pvc.yaml. See docs/how-to/snapshots.md.
+# A backup of the PVC in shared-pvc.yaml. See docs/how-to/back-up.md.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshot
 metadata:

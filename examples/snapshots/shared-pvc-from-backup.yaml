@@ -1,4 +1,4 @@
-# A PVC with the content of the backup in shared-backup.yaml. See docs/how-to/snapshots.md.
+# A PVC with the content of the backup in shared-backup.yaml. See docs/how-to/restore-backups.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -40,6 +40,9 @@ DECLARED_ONLY = {
     "curve_certificate_expiry_timestamp_seconds",
     "curve_cluster_phase",
     "curve_csi_replication_ready",
+    "curve_fs_direct_read_bytes_total",
+    "curve_fs_direct_read_fallbacks_total",
+    "curve_mds_encrypted_filesystems",
     "curve_mds_encrypted_volumes",
     "curve_node_certificate_expiry_timestamp_seconds",
     "curve_replication_diverged_snapshots",
@@ -51,9 +54,11 @@ DECLARED_ONLY = {
     "curve_snapshotclone_files_total",
     "curve_snapshotclone_rest_requests_total",
     "curve_snapshotclone_stopped_tasks_total",
+    "curve_volume_local_fault",
     "curve_volume_restored_ratio",
+    "curve_volumehost_memory_request_bytes",
 }
-"""These need a rare event, a keyring, a second site or Kubernetes to have series. The reference must list them."""
+"""Series of these need a rare event, large files, a keyring, a second site or Kubernetes. The reference lists them."""
 
 
 @contextmanager
@@ -139,7 +144,7 @@ def check_series(prometheus: Prometheus, expression: str) -> None:
         else:
             # Only the current health reasons are exported.
             labels.update(*prometheus.wait_for(name + re.sub(r'reason=~?".*?"', 'reason!=""', matchers)))
-    if not any(name in expression for name in DECLARED_ONLY):
+    if labels:
         for clause in re.findall(r"\b(?:by|on|ignoring) \((.+?)\)", expression):
             assert set(clause.split(", ")) <= labels, expression
 

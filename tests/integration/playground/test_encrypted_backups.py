@@ -13,6 +13,7 @@ import pytest
 from curve_storage import keyring
 from curve_storage.encryption import Sealer
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import format
 from tests.integration.playground.backup_harness import Site, image, until
 
@@ -32,8 +33,10 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
         rows = json.loads((await run("key", "list", "-o", "json")).stdout)
         return {row["key"]: (row["active"], row["backups"], row["metadata_backups"]) for row in rows}
 
-    async def has_key(name: str) -> bool:
-        return name in await uses()
+    async def service_uses(name: str) -> bool:
+        # `key list` shows a key as soon as the MDS has it, but the service reads the keyring on its own.
+        reply = await site.client.rpc.ListKeys(mds_pb2.Empty())
+        return any(each.key == name and each.active for each in reply.keys)
 
     keys.write_text((await run("key", "generate")).stdout)
     options = replace(OPTIONS, backup_store=str(store), encryption_keys=keys)
@@ -43,7 +46,7 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     await run("backup", "create", "/secret-name", "--name", "monday")
     await run("metadata", "backup")
     keys.write_text((await run("key", "generate", str(keys))).stdout)
-    await until(lambda: has_key("k2"))
+    await until(lambda: service_uses("k2"))
     tuesday = json.loads((await run("backup", "create", "/secret-name", "--name", "tuesday", "-o", "json")).stdout)
     await run("metadata", "backup")
     found = await uses()
