@@ -82,6 +82,10 @@ MIGRATION_KEY = "csi.curve.io/migration"
 The label marks a PVC's old PersistentVolumes and temporary objects. The annotation of the PersistentVolume that is
 being replaced holds the record of the migration until that has ended.
 """
+MIGRATION_SOURCE_KEY = "csi.curve.io/migration-source"
+"""The annotation of a migration's temporary PVC for the copy, which names the PersistentVolume that is copied."""
+MIGRATION_TARGET_KEY = "csi.curve.io/migration-target"
+"""The annotation of a migration's pod, which names the PersistentVolume that the pod copies to."""
 MIGRATION_DIVERGED_KEY = "csi.curve.io/migration-diverged"
 """The annotation of a migrated PVC's old PersistentVolume to which a pod may have written after the copy."""
 

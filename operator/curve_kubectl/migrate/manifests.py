@@ -8,7 +8,7 @@ from typing import Any
 from curve_kubectl.migrate.state import Manifest, Migration, Request, class_of, lacks_node, name_of
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
-from curve_operator.names import MIGRATION_KEY
+from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
 
 ATTRIBUTES_CLASS = "volumeAttributesClassName"
 _BINDING_ANNOTATIONS = (
@@ -88,13 +88,16 @@ def build_target_claim(request: Request, migration: Migration, source: Manifest)
     if migration.claim["spec"]["accessModes"] == ["ReadOnlyMany"]:
         spec["accessModes"] = ["ReadWriteMany"]
     metadata = _temporary_metadata(request, migration.target_claim)
+    metadata["annotations"][MIGRATION_SOURCE_KEY] = name_of(source)
     return _build_claim(metadata, migration, migration.size or capacity_of(source), **spec)
 
 
-def build_copy_pod(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
-    """Return the manifest of the pod that copies the old volume to the new one and verifies the copy."""
+def build_copy_pod(request: Request, migration: Migration, source: Manifest, target_name: str) -> dict[str, Any]:
+    """Return the pod that copies `source` to the PersistentVolume `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
-    return _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
+    pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
+    pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name
+    return pod
 
 
 def build_binding_pod(request: Request, migration: Migration) -> dict[str, Any]:

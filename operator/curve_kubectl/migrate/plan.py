@@ -20,6 +20,7 @@ from curve_kubectl.migrate.state import (
     Migration,
     Observed,
     Request,
+    annotations_of,
     class_of,
     find_migration,
     has_existed_before_claim,
@@ -32,7 +33,7 @@ from curve_kubectl.migrate.state import (
     policy_of,
 )
 from curve_operator import names
-from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
+from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
 from curve_storage.errors import AlreadyExists, FailedPrecondition
 
 _POLICY = "persistentVolumeReclaimPolicy"
@@ -113,19 +114,13 @@ def _cancel(
     request: Request, observed: Observed, source: Manifest, migration: Migration, destination: Manifest | None
 ) -> Step:
     """Return the step that releases an earlier destination, or else the one that makes the source the destination."""
-    has_original = _find_original(observed, migration) is not None
+    if policy_of(source) != "Retain":
+        return _patch(source, f"retaining pv/{name_of(source)}", persistentVolumeReclaimPolicy="Retain")
     if destination and destination["spec"]["claimRef"].get("uid") != destination["metadata"]["uid"]:
-        # Only the original PVC proves that no pod has written to the copy.
-        is_unused_copy = has_original and not migration.back_to
-        return _patch(
-            destination,
-            f"{'discarding the unused copy' if is_unused_copy else 'retaining'} pv/{name_of(destination)}",
-            {"labels": {MIGRATION_KEY: None if is_unused_copy else request.key}},
-            claimRef=_unbindable_reference(request, destination),
-            persistentVolumeReclaimPolicy="Delete" if is_unused_copy else "Retain",
-        )
+        return _release(request, destination)
     # Whatever has deleted the PVC may delete the new one too.
-    policy = migration.source_policy if has_original else "Retain"
+    original = _find_original(observed, migration)
+    policy = migration.source_policy if original and not is_deleting(original) else "Retain"
     cancelled = replace(migration, destination=name_of(source), destination_policy=policy, size="")
     return _record(source, cancelled, "cancelling the migration")
 
@@ -160,10 +155,16 @@ def _reference(namespace: str, name: str, uid: str | None = None) -> dict[str, s
     return {"namespace": namespace, "name": name, "uid": uid, "resourceVersion": None}
 
 
-def _unbindable_reference(request: Request, volume: Manifest) -> dict[str, str | None]:
-    """Return the patch of a `claimRef` that keeps a volume's stale data from the next PVC of the migrated name."""
-    # No PVC has the volume's UID.
-    return _reference(request.namespace, request.name, volume["metadata"]["uid"])
+def _release(request: Request, volume: Manifest) -> Step:
+    """Return the step that makes a destination an old volume, so that no later PVC of the name gets its stale data."""
+    return _patch(
+        volume,
+        f"retaining pv/{name_of(volume)}",
+        {"labels": {MIGRATION_KEY: request.key}},
+        # No PVC has the volume's UID.
+        claimRef=_reference(request.namespace, request.name, volume["metadata"]["uid"]),
+        persistentVolumeReclaimPolicy="Retain",
+    )
 
 
 def _delete_leftover(observed: Observed, migration: Migration | None, source_name: str = "") -> Step | None:
@@ -174,26 +175,32 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
         needed = {migration.source_claim}
         if migration.destination in ("", source_name):
             needed |= {migration.target_claim, migration.pod, migration.binding_pod}
-    for name, item in sorted(observed.temporary.items()):
-        if is_deleting(item) or name in needed:
-            continue
+    leftovers = [item for name, item in sorted(observed.temporary.items()) if name not in needed]
+    # All policies come first, because the deletion of a pod can complete that of a PVC.
+    for item in leftovers:
         if volume := observed.volume_of(item):
-            is_copy = name.endswith("-target") and is_provisioned(volume) and not has_existed_before_claim(volume)
-            # If the record and the PVC's volume are both gone, the copy may be all that is left.
-            is_unused = name_of(volume) != migration.destination if migration else observed.volume_of(observed.claim)
-            policy, action = (
-                ("Delete", "discarding the unused copy") if is_copy and is_unused else ("Retain", "retaining")
-            )
+            is_unused = not (migration and name_of(volume) == migration.destination)
+            discards = is_unused and _is_redundant_copy(observed, item, volume)
+            policy, action = ("Delete", "discarding the unused copy") if discards else ("Retain", "retaining")
             if policy_of(volume) != policy:
                 return _patch(volume, f"{action} pv/{name_of(volume)}", persistentVolumeReclaimPolicy=policy)
-        return Step("delete", "deleting the temporary pod and PVCs", item)
-    return None
+    item = next((each for each in leftovers if not is_deleting(each)), None)
+    return Step("delete", "deleting the temporary pod and PVCs", item) if item else None
+
+
+def _is_redundant_copy(observed: Observed, claim: Manifest, volume: Manifest) -> bool:
+    """Return whether the volume of a temporary PVC was provisioned for a copy whose source still exists."""
+    source = observed.volumes.get(annotations_of(claim).get(MIGRATION_SOURCE_KEY, ""))
+    has_source = source is not None and not is_being_reclaimed(source)
+    return has_source and is_provisioned(volume) and not has_existed_before_claim(volume)
 
 
 def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
     claim, source = checks.find_source(observed)
-    if step := _release_old_volume(request, observed):
-        return step
+    # A destination is still reserved if its record was lost.
+    for old in observed.labelled:
+        if is_reserved_for(old, request.namespace, request.name) and not old["spec"]["claimRef"].get("uid"):
+            return _release(request, old)
     if request.back_to in ("", name_of(source)):
         _check_old_volumes(request, observed)
     if request.back_to == name_of(source) or (
@@ -224,7 +231,8 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
         capacity = {"storage": request.size or manifests.capacity_of(source)}
         spec = {"storageClassName": request.to_class, "capacity": capacity}
         planned = [manifests.build_final_claim(migration, {"metadata": {"name": migration.prefix}, "spec": spec})]
-        planned += [*_build_claims(request, source, migration), manifests.build_copy_pod(request, migration, source)]
+        planned += _build_claims(request, source, migration)
+        planned.append(manifests.build_copy_pod(request, migration, source, migration.prefix))
     step = _patch(
         source,
         f"retaining pv/{name_of(source)}. From now on, no pod can start with the PVC until the migration has ended",
@@ -235,17 +243,9 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     return Step(step.action, step.message, step.subject, step.patch, planned)
 
 
-def _release_old_volume(request: Request, observed: Observed) -> Step | None:
-    """Return a step that ends the reservation of a destination whose record was lost, if there is any."""
-    for old in observed.labelled:
-        if is_reserved_for(old, request.namespace, request.name) and not old["spec"]["claimRef"].get("uid"):
-            return _patch(old, f"retaining pv/{name_of(old)}", claimRef=_unbindable_reference(request, old))
-    return None
-
-
 def _check_old_volumes(request: Request, observed: Observed) -> None:
     for old in observed.labelled:
-        if MIGRATION_DIVERGED_KEY in old["metadata"].get("annotations", {}):
+        if MIGRATION_DIVERGED_KEY in annotations_of(old):
             raise FailedPrecondition(
                 f"the PVC has the copy, but its old volume pv/{name_of(old)} may have newer data: something else "
                 "changed that volume's claimRef during the migration, so a pod may have written to it",
@@ -291,12 +291,17 @@ def _copy(request: Request, observed: Observed, source: Manifest, migration: Mig
             todo="Cancel the migration, which retains that volume with its data, and start it again. "
             f"{explain_cancelling(request, source)}",
         )
-    if binding_pod and not is_deleting(binding_pod):
+    if ending := [
+        f"{request.curve_namespace}/{name_of(each)}" for each in (binding_pod, pod) if each and is_deleting(each)
+    ]:
+        return _wait_for_deletion(ending)
+    if binding_pod:
         return Step("delete", f"the new volume is pv/{name_of(target)}", binding_pod)
     if pod is None:
-        return Step("create", "creating the pod that copies", manifests.build_copy_pod(request, migration, source))
-    if is_deleting(pod):
-        return _wait_for_deletion([f"{request.curve_namespace}/{migration.pod}"])
+        manifest = manifests.build_copy_pod(request, migration, source, name_of(target))
+        return Step("create", "creating the pod that copies", manifest)
+    if annotations_of(pod).get(MIGRATION_TARGET_KEY) != name_of(target):
+        return Step("delete", "repeating the copy, because the new volume has been replaced", pod)
     if phase_of(pod) == "Failed":
         if retry:
             return Step("delete", "repeating the copy, which has failed", pod)
@@ -355,7 +360,8 @@ def _switch(
     # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
     # the temporary PVC of the copy until no pod uses it, and no pod can start without that PVC.
     if not is_cancelled and migration.target_claim in observed.temporary:
-        return _wait_for_deletion([f"{request.curve_namespace}/{migration.pod}"])
+        name = f"{request.curve_namespace}/{migration.target_claim}"
+        return Step("wait", f"waiting until no pod or finalizer holds the temporary PVC {name}")
     # The volume for a read-only PVC was provisioned as a writable one.
     modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
     if step := _reserve(request, destination, request.namespace, request.name, claim, **modes):

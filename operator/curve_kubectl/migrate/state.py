@@ -99,7 +99,7 @@ def find_migration(volumes: Sequence[Manifest]) -> tuple[Manifest, Migration] | 
     Return that PersistentVolume and the record, or None if none of `volumes` has one.
     """
     for volume in volumes:
-        if text := volume["metadata"].get("annotations", {}).get(MIGRATION_KEY):
+        if text := annotations_of(volume).get(MIGRATION_KEY):
             return volume, msgspec.json.decode(text, type=Migration)
     return None
 
@@ -147,6 +147,10 @@ def name_of(item: Manifest) -> str:
     return str(item["metadata"]["name"])
 
 
+def annotations_of(item: Manifest) -> Mapping[str, str]:
+    return dict(item["metadata"].get("annotations", {}))
+
+
 def phase_of(item: Manifest) -> str:
     return str(item.get("status", {}).get("phase", "Pending"))
 
@@ -165,12 +169,12 @@ def is_deleting(item: Manifest) -> bool:
 
 def is_provisioned(volume: Manifest) -> bool:
     """Return whether a provisioner has created a PersistentVolume, and so can delete its data."""
-    return "pv.kubernetes.io/provisioned-by" in volume["metadata"].get("annotations", {})
+    return "pv.kubernetes.io/provisioned-by" in annotations_of(volume)
 
 
 def has_existed_before_claim(volume: Manifest) -> bool:
     """Return whether Kubernetes has chosen an existing PersistentVolume for its PVC, instead of provisioning one."""
-    return "pv.kubernetes.io/bound-by-controller" in volume["metadata"].get("annotations", {})
+    return "pv.kubernetes.io/bound-by-controller" in annotations_of(volume)
 
 
 def lacks_node(volume: Manifest) -> bool:

@@ -236,7 +236,7 @@ def reserve_copy(cluster: Kubernetes) -> None:
     command.run(1)
 
 
-STEPS = 24
+STEPS = 26
 
 
 @pytest.mark.parametrize("steps", range(STEPS + 1))
@@ -399,7 +399,7 @@ def test_verified_copy_is_not_used_if_the_source_was_given_back_afterwards(steps
     with pytest.raises(FailedPrecondition, match=r"cannot trust the copy.*--back-to old"):
         Command(cluster, MOVE).run()
     assert Command(cluster, BACK).run()
-    cluster.assert_intact("other", volumes=2 if is_deleted else 1)
+    cluster.assert_intact("other", volumes=2)
     assert policy_of(cluster.objects["old"]) == ("Retain" if is_deleted else "Delete")
 
 
@@ -435,7 +435,7 @@ def test_deletion_of_the_claim_that_arrives_after_a_cancellation_has_no_effect()
     cluster.update("old", spec={"claimRef": refer_to(cluster.claim)})
     assert Command(cluster, BACK).run()
     cluster.take(delayed)
-    cluster.assert_intact("other", volumes=1)
+    cluster.assert_intact("other", volumes=2)
 
 
 def test_claim_is_not_deleted_in_a_version_that_it_would_still_have_after_a_cancellation() -> None:
@@ -558,11 +558,47 @@ def test_verified_copy_is_retained_if_the_source_disappears_with_the_record(step
     command = Command(cluster, MOVE)
     command.run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
     command.run(steps)
-    del cluster.objects["old"], cluster.stored["old"]
-    with pytest.raises(FailedPrecondition, match="not bound"):
-        Command(cluster, MOVE).run()
+    del cluster.objects["old"], cluster.stored["old"], cluster.objects["data"]
+    # A StatefulSet gets an empty volume instead.
+    cluster.create(manifest())
     cluster.settle()
-    assert list(cluster.stored.values()) == [1]
+    assert Command(cluster, MOVE).run()
+    cluster.settle()
+    assert 1 in cluster.stored.values()
+
+
+def test_cancellation_retains_a_source_whose_policy_was_reverted_while_its_claim_is_being_deleted() -> None:
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: command.choose().message.startswith("deleting the PVC,"))
+    cluster.take(command.choose())
+    cluster.update("old", spec={"claimRef": refer_to(cluster.claim), "persistentVolumeReclaimPolicy": "Delete"})
+    cancellation = Command(cluster, BACK)
+    for _ in range(3):
+        cluster.take(cancellation.choose())
+    assert cancellation.run()
+    cluster.assert_intact("other", volumes=2)
+
+
+def test_result_of_a_pod_does_not_count_for_another_target() -> None:
+    """The command reads the pods before the PVCs, so it can see a pod that has been deleted with its target."""
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
+    target = cluster.objects.pop(find_migration(cluster.observe().labelled)[1].target_claim)
+    cluster.create(target | {"spec": {key: value for key, value in target["spec"].items() if key != "volumeName"}})
+    cluster.settle()
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
+
+
+def test_copy_survives_the_deletion_of_its_temporary_claim_while_the_pod_holds_that() -> None:
+    cluster = Kubernetes()
+    command = Command(cluster, MOVE)
+    command.run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
+    cluster.delete(find_migration(cluster.observe().labelled)[1].target_claim)
+    assert command.run()
+    cluster.assert_intact("block", volumes=2)
 
 
 @pytest.mark.parametrize(("affinity", "is_required"), [({}, True), ({"nodeAffinity": {"required": {}}}, False)])
