@@ -28,6 +28,7 @@ from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttribute
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.requests.slices import Allocate, Write
+from curve_storage.playground.processes import holds_open
 from curve_storage.units import KiB, MiB
 
 DATA = random.Random(1).randbytes(5 * PIECE_SIZE + 77)
@@ -233,6 +234,17 @@ async def test_write_does_not_wait_for_whole_cache_to_be_evicted(tmp_path: Path,
         assert len(cached(tmp_path)) > 10
         await until(lambda: not cached(tmp_path))
         background.cancel()
+
+
+async def test_unused_files_are_closed_but_stay_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_cache, "_KEEP_OPEN_SECONDS", 1)
+    cache = DiskCache(tmp_path, CacheLimits(64 * MiB, 0), CacheOwner())
+    inode = await put(cache, 1)
+    assert holds_open(os.getpid(), str(tmp_path / "1"))
+    background = asyncio.create_task(cache.run())
+    await until(lambda: not holds_open(os.getpid(), str(tmp_path / "1")))
+    background.cancel()
+    assert await cache.read(inode, 0, 1) == b"x"
 
 
 async def test_number_of_cached_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

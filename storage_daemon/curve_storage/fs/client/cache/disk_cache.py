@@ -40,6 +40,8 @@ T = TypeVar("T")
 MAX_FILES: Final = 50_000
 _MAX_RECENT_FILES: Final = 32
 """How many recently opened cache files are kept open."""
+_KEEP_OPEN_SECONDS: Final = 60
+"""How long they are kept open at most, so that files which nobody uses any more hold no descriptors."""
 _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _BULK_WRITE_BYTES: Final = 16 * MiB
@@ -246,7 +248,10 @@ class DiskCache:
             while await self._run_in_worker(lambda: self._scan(entries)):
                 pass
             self._is_indexed = True
-        while True:
+        for second in itertools.count(1):
+            if second % _KEEP_OPEN_SECONDS == 0:
+                with self._lock:
+                    self._recent.clear()
             if self._sizes:
                 with suppress(OSError):
                     while not await self._run_in_worker(lambda: self._trim(0)):
