@@ -184,8 +184,8 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
             policy, action = ("Delete", "discarding the unused copy") if discards else ("Retain", "retaining")
             if policy_of(volume) != policy:
                 return _patch(volume, f"{action} pv/{name_of(volume)}", persistentVolumeReclaimPolicy=policy)
-    item = next((each for each in leftovers if not is_deleting(each)), None)
-    return Step("delete", "deleting the temporary pod and PVCs", item) if item else None
+    remaining = [each for each in leftovers if not is_deleting(each)]
+    return Step("delete", "deleting the temporary pod and PVCs", remaining[0]) if remaining else None
 
 
 def _is_redundant_copy(observed: Observed, claim: Manifest, volume: Manifest) -> bool:
