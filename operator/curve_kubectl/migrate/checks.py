@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 from curve_kubectl.migrate.manifests import capacity_of, requested_size
 from curve_kubectl.migrate.state import (
+    SOURCE_CLAIM,
     Manifest,
     Observed,
     Request,
@@ -31,11 +34,20 @@ def find_users(request: Request, observed: Observed) -> list[str]:
     ]
 
 
-def find_source(observed: Observed) -> tuple[Manifest, Manifest]:
+def find_source(request: Request, observed: Observed) -> tuple[Manifest, Manifest]:
     """Return the PVC and its PersistentVolume. Raises NotFound or FailedPrecondition."""
     claim, source = observed.claim, observed.volume_of(observed.claim)
     if claim is None:
         raise NotFound("cannot migrate a PVC that does not exist", todo="Check its name, and --namespace")
+    volume = observed.volumes.get(claim["spec"].get("volumeName", ""))
+    holder = volume["spec"].get("claimRef", {}) if volume else {}
+    if volume and holder.get("namespace") == request.curve_namespace and SOURCE_CLAIM.fullmatch(holder["name"]):
+        patch = {"spec": {"claimRef": {key: claim["metadata"][key] for key in ("namespace", "name", "uid")}}}
+        raise FailedPrecondition(
+            f"cannot continue the migration, because something has removed its record from pv/{name_of(volume)}",
+            todo="Suspend the tool that manages the PersistentVolume. Then give the volume back to the PVC, and start "
+            f"again: kubectl patch pv {name_of(volume)} --patch '{json.dumps(patch)}'",
+        )
     if source is None:
         raise FailedPrecondition(
             "cannot migrate a PVC that is not bound to a volume", todo="See why with kubectl describe pvc"

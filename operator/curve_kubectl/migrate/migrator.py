@@ -129,7 +129,8 @@ class Migrator:
             owner = self._user.find(f"{reference['kind']}.{group}".rstrip("."), reference["name"])
         except NotFound:  # The owner's CustomResourceDefinition has been deleted.
             return True
-        except CurveError:  # The suspended operator may serve a conversion webhook. The PVC must not wait for it.
+        # Keep an owner that cannot be read, for example because the suspended operator serves its conversion webhook.
+        except CurveError:
             return False
         return owner is None or owner["metadata"]["uid"] != reference["uid"] or is_deleting(owner)
 

@@ -1,8 +1,8 @@
 """Choose the next step of a migration from the observed objects. This performs no I/O.
 
 Each step is one request to the API server. An update or a deletion applies only to the observed version of its object,
-so a step that a concurrent command has overtaken fails. At worst it creates a temporary object that no record names,
-which the next step deletes.
+so a step that a concurrent command has overtaken fails. At worst it creates a temporary object again, which a later
+step deletes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Step:
         subject: The object to create, patch or delete.
         patch: A JSON merge patch.
         planned: The objects that later steps will create. The API server must accept them in a dry run first.
-        warning: Kubernetes' reason for a wait. Unlike a new message, a new warning does not count as progress.
+        warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
     """
 
     action: Literal["create", "patch", "delete", "wait", "done"]
@@ -113,7 +113,7 @@ def _find_original(observed: Observed, migration: Migration) -> Manifest | None:
 def _cancel(
     request: Request, observed: Observed, source: Manifest, migration: Migration, destination: Manifest | None
 ) -> Step:
-    """Return the step that releases an earlier destination, or else the one that makes the source the destination."""
+    """Return the next step of a cancellation: retain the source, release the destination, and record the decision."""
     if policy_of(source) != "Retain":
         return _patch(source, f"retaining pv/{name_of(source)}", persistentVolumeReclaimPolicy="Retain")
     if destination and destination["spec"]["claimRef"].get("uid") != destination["metadata"]["uid"]:
@@ -171,7 +171,7 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
     """Return a step that removes a temporary object which no migration needs any more, if there is any."""
     needed: set[str] = set()
     if migration:
-        # While the source is bound, Kubernetes does not delete it, and with it the record.
+        # Keep the source bound, so that deleting it cannot remove the record.
         needed = {migration.source_claim}
         if migration.destination in ("", source_name):
             needed |= {migration.target_claim, migration.pod, migration.binding_pod}
@@ -179,9 +179,9 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
     # All policies come first, because the deletion of a pod can complete that of a PVC.
     for item in leftovers:
         if volume := observed.volume_of(item):
-            is_unused = not (migration and name_of(volume) == migration.destination)
-            discards = is_unused and _is_redundant_copy(observed, item, volume)
-            policy, action = ("Delete", "discarding the unused copy") if discards else ("Retain", "retaining")
+            is_destination = migration and name_of(volume) == migration.destination
+            is_unused = not is_destination and _is_redundant_copy(observed, item, volume)
+            policy, action = ("Delete", "discarding the unused copy") if is_unused else ("Retain", "retaining")
             if policy_of(volume) != policy:
                 return _patch(volume, f"{action} pv/{name_of(volume)}", persistentVolumeReclaimPolicy=policy)
     remaining = [each for each in leftovers if not is_deleting(each)]
@@ -196,7 +196,7 @@ def _is_redundant_copy(observed: Observed, claim: Manifest, volume: Manifest) ->
 
 
 def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
-    claim, source = checks.find_source(observed)
+    claim, source = checks.find_source(request, observed)
     # A destination is still reserved if its record was lost.
     for old in observed.labelled:
         if is_reserved_for(old, request.namespace, request.name) and not old["spec"]["claimRef"].get("uid"):
@@ -384,7 +384,7 @@ def _switch(
         # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
         if phase_of(destination) != "Available":
             return Step("wait", f"waiting for pv/{name_of(destination)} to become available")
-        # An unbound PVC cannot get its volume back without a new version, which defeats a deletion that arrives late.
+        # Once the PVC is unbound, a cancellation must change its version, so a deletion that arrives late fails.
         if phase_of(claim) == "Bound":
             return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{name_of(source)}")
         return Step("delete", "deleting the PVC, whose volume is retained", claim)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,6 +13,8 @@ import msgspec
 from curve_operator.names import MIGRATION_KEY
 
 Manifest = Mapping[str, Any]
+SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
+"""Matches the `source_claim` of any migration."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +121,7 @@ class Observed:
         temporary: The temporary pods and PVCs, by name.
         pod_report: The last line in the log of the pod that copies.
         pod_warning: Why that pod is pending, or why its log cannot be read.
-        deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that no longer exist.
+        deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
     """
 

@@ -545,7 +545,7 @@ class Playground:
         left += terminate(find_marked(layout.state.mark))
         names = {layout.state.identity(name): name for name in layout.state.processes}
         return [
-            f"{names.get(known, 'a data process')} (PID {known.pid}) did not exit after SIGKILL"
+            f"{names.get(known, 'a child process')} (PID {known.pid}) did not exit after SIGKILL"
             for known in dict.fromkeys(left)
             if is_alive(known)
         ]

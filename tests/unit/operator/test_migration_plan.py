@@ -5,6 +5,7 @@ tests/integration/operator/test_migrate_command.py runs them against the real co
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -536,10 +537,14 @@ def test_source_whose_record_and_policy_were_reverted_survives_the_cleanup() -> 
     Command(cluster, MOVE).run(5)
     reverted = {"labels": None, "annotations": {MIGRATION_KEY: None}}
     cluster.update("old", metadata=reverted, spec={"persistentVolumeReclaimPolicy": "Delete"})
-    with pytest.raises(FailedPrecondition, match="not bound"):
+    with pytest.raises(FailedPrecondition, match="removed its record") as raised:
         Command(cluster, MOVE).run()
     cluster.settle()
-    assert cluster.stored["old"] == 1
+    assert cluster.stored == {"old": 1}
+    cluster.update("old", **json.loads(raised.value.todo.split("'")[1]))
+    cluster.settle()
+    assert Command(cluster, MOVE).run()
+    cluster.assert_intact("block", volumes=2)
 
 
 def test_source_that_is_deleted_during_the_copy_lasts_until_the_claim_has_the_copy() -> None:
