@@ -13,6 +13,7 @@ from pathlib import Path
 import uvloop
 
 from curve_storage.errors import ConfigError, CurveError
+from curve_storage.system import allocator
 
 
 def run_daemon(program: str, description: str, serve: Callable[[Path, asyncio.Event], Awaitable[None]]) -> None:
@@ -23,11 +24,13 @@ def run_daemon(program: str, description: str, serve: Callable[[Path, asyncio.Ev
     parser = argparse.ArgumentParser(prog=program, description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     path = parser.parse_args().config
+    allocator.reuse_large_buffers()
 
     async def run() -> None:
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        allocator.release_free_memory_regularly()
         await serve(path, stop)
 
     try:

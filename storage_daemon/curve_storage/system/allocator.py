@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 
 _MIB = 1 << 20
 # The parameters of mallopt(3).
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_RELEASE_SECONDS = 60.0
 
 
 def reuse_large_buffers() -> None:
@@ -21,3 +23,15 @@ def reuse_large_buffers() -> None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, 8 * _MIB)
         mallopt(_M_TRIM_THRESHOLD, 16 * _MIB)
+
+
+def release_free_memory_regularly(interval: float = _RELEASE_SECONDS) -> None:
+    """Return the free pages of the heap to the kernel, now and every `interval` seconds while the event loop runs.
+
+    On its own, glibc only shrinks the heap from its end, so one small object can hold on to the memory of the busiest
+    moment. This does nothing with other C libraries.
+    """
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if malloc_trim is not None:
+        malloc_trim(ctypes.c_size_t(0))
+        asyncio.get_running_loop().call_later(interval, release_free_memory_regularly, interval)

@@ -14,7 +14,6 @@ from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
 from curve_storage.programs import launcher
-from curve_storage.system import allocator
 from curve_storage.telemetry import logs
 
 _IO_THREADS = 32
@@ -22,7 +21,6 @@ _IO_THREADS = 32
 
 
 def main() -> None:
-    allocator.reuse_large_buffers()
     run_daemon("curve-objectserver", "Store the data of Curve file systems.", _serve)
 
 
