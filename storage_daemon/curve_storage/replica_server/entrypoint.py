@@ -22,6 +22,7 @@ from curve_storage.errors import ConfigError, CurveError
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.system import allocator
 from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 
@@ -77,6 +78,7 @@ async def _run(name: str, config: DaemonConfig, create_server: Callable[..., Rep
             _check_start(server, starting, config.data)
             # Objects created during startup live as long as the process, so exclude them from garbage collection.
             limit_pauses()
+            allocator.release_free_memory_regularly()
             await waiting
         else:
             starting.cancel()
