@@ -63,9 +63,9 @@ def _temporary_metadata(request: Request, name: str) -> dict[str, Any]:
 def build_final_claim(
     migration: Migration, destination: Manifest, deleted_owners: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Return the PVC that replaces the original one.
+    """Return the manifest of the PVC that replaces the migrated one and binds to the volume `destination`.
 
-    It lacks the owners with the UIDs `deleted_owners`, for which the garbage collector would delete it at once.
+    Owners whose UIDs are in `deleted_owners` are omitted, or the garbage collector could delete the PVC at once.
     """
     metadata = dict(migration.claim["metadata"])
     if deleted_owners:
@@ -93,7 +93,7 @@ def build_target_claim(request: Request, migration: Migration, source: Manifest)
 
 
 def build_copy_pod(request: Request, migration: Migration, source: Manifest, target_name: str) -> dict[str, Any]:
-    """Return the pod that copies `source` to the PersistentVolume `target_name` and verifies the copy."""
+    """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
     pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
     pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name

@@ -113,7 +113,7 @@ def _find_original(observed: Observed, migration: Migration) -> Manifest | None:
 def _cancel(
     request: Request, observed: Observed, source: Manifest, migration: Migration, destination: Manifest | None
 ) -> Step:
-    """Return the next step of a cancellation: retain the source, release the destination, and record the decision."""
+    """Return the next step in cancelling a migration, which retains both volumes and gives the PVC its old one."""
     if policy_of(source) != "Retain":
         return _patch(source, f"retaining pv/{name_of(source)}", persistentVolumeReclaimPolicy="Retain")
     if destination and destination["spec"]["claimRef"].get("uid") != destination["metadata"]["uid"]:
@@ -156,7 +156,7 @@ def _reference(namespace: str, name: str, uid: str | None = None) -> dict[str, s
 
 
 def _release(request: Request, volume: Manifest) -> Step:
-    """Return the step that makes a destination an old volume, so that no later PVC of the name gets its stale data."""
+    """Return the step that retains a PersistentVolume and prevents any new PVC from binding to its stale data."""
     return _patch(
         volume,
         f"retaining pv/{name_of(volume)}",

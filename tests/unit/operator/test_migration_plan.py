@@ -440,7 +440,7 @@ def test_deletion_of_the_claim_that_arrives_after_a_cancellation_has_no_effect()
 
 
 def test_claim_is_not_deleted_in_a_version_that_it_would_still_have_after_a_cancellation() -> None:
-    """Kubernetes notices only at its next resync that a PVC has lost its volume."""
+    """Test that the PVC is not deleted while it is Bound. Kubernetes marks it as Lost only at its next resync."""
     cluster = Kubernetes()
     Command(cluster, MOVE).run()
     command = Command(cluster, BACK)

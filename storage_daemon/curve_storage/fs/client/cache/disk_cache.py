@@ -41,7 +41,7 @@ MAX_FILES: Final = 50_000
 _MAX_RECENT_FILES: Final = 32
 """How many recently opened cache files are kept open."""
 _KEEP_OPEN_SECONDS: Final = 60
-"""How long they are kept open at most, so that files which nobody uses any more hold no descriptors."""
+"""The interval at which the disk cache closes its open files, so that unused ones hold no descriptors."""
 _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _BULK_WRITE_BYTES: Final = 16 * MiB
