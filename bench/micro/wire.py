@@ -30,9 +30,9 @@ import uvloop
 from bench.harness import output
 from bench.harness.cluster import issue_certificate
 from curve_storage.config import TlsFiles
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
 from curve_storage.wire import tls_transport
-from curve_storage.wire.buffers import BufferPool
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server

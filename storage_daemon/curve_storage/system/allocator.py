@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import ctypes
 
+from curve_storage.system import buffers
+
 _MIB = 1 << 20
 # The parameters of mallopt(3).
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
@@ -26,12 +28,13 @@ def reuse_large_buffers() -> None:
 
 
 def release_free_memory_regularly(interval: float = _RELEASE_SECONDS) -> None:
-    """Return the free pages of the heap to the kernel, now and every `interval` seconds while the event loop runs.
+    """Return pooled buffers and free heap pages to the kernel, now and every `interval` seconds of the event loop.
 
     On its own, glibc only shrinks the heap from its end, so one small object can hold on to the memory of the busiest
-    moment. This does nothing with other C libraries.
+    moment. With other C libraries, only the pooled buffers are returned.
     """
+    buffers.clear_pools()
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if malloc_trim is not None:
         malloc_trim(ctypes.c_size_t(0))
-        asyncio.get_running_loop().call_later(interval, release_free_memory_regularly, interval)
+    asyncio.get_running_loop().call_later(interval, release_free_memory_regularly, interval)

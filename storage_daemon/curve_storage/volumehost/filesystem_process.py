@@ -65,7 +65,6 @@ class FilesystemProcess(Worker):
                     await self._pause_or_raise(error)
 
     async def _serve(self) -> None:
-        allocator.release_free_memory_regularly()
         # Look this up now, because the mount table no longer has it once the node unmounts its file systems.
         source = f"curve:{self._arguments.filesystem}:{self._arguments.folder.name}"
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)

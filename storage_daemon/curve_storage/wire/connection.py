@@ -17,9 +17,9 @@ from typing import Final, cast
 from crc32c import crc32c
 
 from curve_storage.errors import CurveError, InvalidArgument, Unauthenticated, Unavailable, Unimplemented
+from curve_storage.system.buffers import BufferPool
 from curve_storage.system.network import join_address
 from curve_storage.units import KiB, MiB
-from curve_storage.wire.buffers import BufferPool
 from curve_storage.wire.frame import (
     CRC,
     HEADER,

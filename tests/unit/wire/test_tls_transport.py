@@ -16,9 +16,9 @@ import pytest
 
 from curve_storage.config import TlsFiles
 from curve_storage.errors import Overloaded, Unavailable
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
 from curve_storage.wire import tls_transport
-from curve_storage.wire.buffers import BufferPool
 from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.connection import RECEIVE_BUFFER, WRITE_HIGH
 from curve_storage.wire.frame import HEADER, HEADER_SIZE

@@ -35,6 +35,7 @@ from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
 from curve_storage.fuse.statistics import SessionStatistics
+from curve_storage.system import allocator
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
@@ -201,6 +202,7 @@ class Worker(ABC):
             gc.freeze()
             # Requests create hardly any reference cycles, but each collection visits the cached metadata.
             gc.set_threshold(20_000)
+            allocator.release_free_memory_regularly()
             if self._arguments.standby:
                 self._stage = WorkerStage.STANDBY
                 self._ready.set()

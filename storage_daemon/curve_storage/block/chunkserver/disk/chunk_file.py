@@ -35,8 +35,8 @@ from curve_storage.consensus.api import Buffer
 from curve_storage.errors import NewerVersion
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.system import syscalls
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
-from curve_storage.wire.buffers import BufferPool
 
 BLOCKS: Final = CHUNK_SIZE // BLOCK_SIZE
 HEADER_SIZE: Final = 4096

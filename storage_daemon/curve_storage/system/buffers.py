@@ -1,4 +1,4 @@
-"""A pool of page-aligned receive buffers, each of which is reused once it is no longer referenced.
+"""A pool of page-aligned buffers, each of which is reused once it is no longer referenced.
 
 A new 1 MiB mapping costs hundreds of microseconds in page faults, so large payloads are received into pooled anonymous
 mappings. Every memoryview and every system call in progress holds a reference to its mapping. A buffer is therefore
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import mmap
 from sys import getrefcount
+from weakref import WeakSet
 
 from curve_storage.units import MAX_OBJECT_SIZE, KiB, MiB
 
@@ -22,12 +23,16 @@ def _allocate(size: int) -> mmap.mmap:
 
 
 class BufferPool:
-    """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB, and one above."""
+    """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB, and one above.
+
+    A pool is not thread-safe.
+    """
 
     def __init__(self, limit: int = 32 * MiB) -> None:
         self._limit = limit
         self._held = 0
         self._classes: dict[int, list[mmap.mmap]] = {}
+        _pools.add(self)
 
     @property
     def held(self) -> int:
@@ -50,3 +55,20 @@ class BufferPool:
             self._held += capacity
             pool.append(buffer)
         return memoryview(buffer)[:size]
+
+    def clear(self) -> None:
+        """Give up all buffers. Each is unmapped as soon as nothing else references it."""
+        self._held = 0
+        self._classes = {}
+
+
+_pools: WeakSet[BufferPool] = WeakSet()
+
+
+def clear_pools() -> None:
+    """Clear every pool of this process.
+
+    Otherwise a pool would keep the buffers of its busiest moment, whose sizes may leave no room for those needed now.
+    """
+    for pool in _pools:
+        pool.clear()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import mmap
 
+from curve_storage.system import allocator
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
-from curve_storage.wire.buffers import BufferPool
 
 
 def address(view: memoryview) -> int:
@@ -42,3 +44,19 @@ def test_buffer_pool_respects_its_size_limit() -> None:
     assert pool.held == MiB
     assert len(pool.take(10 * MiB)) == 10 * MiB
     assert pool.held == MiB
+
+
+def test_regular_release_empties_a_full_pool_and_leaves_the_buffers_in_use_alone() -> None:
+    async def release() -> None:
+        allocator.release_free_memory_regularly()
+
+    pool = BufferPool(limit=2 * MiB)
+    used, unused = pool.take(MiB), pool.take(MiB)
+    used[:] = b"a" * MiB
+    del unused
+    asyncio.run(release())
+    assert pool.held == 0
+    # The pool has room for another size again.
+    pool.take(2 * MiB)[:] = b"b" * 2 * MiB
+    assert pool.held == 2 * MiB
+    assert bytes(used) == b"a" * MiB
