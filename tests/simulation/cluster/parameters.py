@@ -40,7 +40,7 @@ class RunParameters:
         if focus:
             self.lasting = focus in LASTING
         self.servers = 5 if self.lasting and rng.random() < 0.5 else rng.choice((3, 4, 4, 5))
-        self.crowded = not self.lasting and rng.random() < 0.35
+        self.crowded = not self.lasting and (rng.random() < 0.35 or focus == "writes without space")
         """Whether the disks have enough space for the long-lived volumes but not for a flood of new chunks."""
         self.pool_files = 26 if self.crowded else rng.choice((32, 40))
         self.spare_files = (0, 2, 6) if self.crowded else (1000,)

@@ -54,7 +54,8 @@ class ClusterRun:
         for machine in (*world.mds, *world.chunkservers):
             machine.previous_build = world.rng.choice((False, True) if draw.mixed_builds else (False,))
         self.history = History(world)
-        self.director = Director(world, self.history, floods=0.4 if draw.crowded else 0.0)
+        floods = 0.8 if focus == "writes without space" else 0.4
+        self.director = Director(world, self.history, floods=floods if draw.crowded else 0.0)
         self.faults = Faults(world, self.director, focus)
         self.lasting = PersistentFault(world, self.director, self.history, events) if draw.lasting else None
 

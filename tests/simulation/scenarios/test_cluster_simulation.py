@@ -31,7 +31,7 @@ def test_random_simulation_runs_satisfy_all_invariants(seed: int) -> None:
 
 KINDS = (
     "crash", "crash in the middle", "power", "pause", "partition", "one-way", "reset", "slow disk", "wall clock",
-    "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "floods", "writes without space", "hang",
+    "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "hang",
     "ended by disk errors", "full file system", "external payloads",
 )  # fmt: skip
 RARE = (
@@ -41,6 +41,7 @@ RARE = (
     "builds",
     "copysets added",
     "key rotations",
+    "writes without space",
 )
 
 
