@@ -92,7 +92,7 @@ STORAGE_TESTS = (
     Program("ginkgo", "storage-tests", f"{_GINKGO}/ginkgo", _GINKGO),
     Program("agnhost", "storage-tests", "k8s.io/kubernetes/test/images/agnhost", "k8s.io/kubernetes"),
 )
-"""Kubernetes' external storage tests, their launcher, and the program in their pods. Only their test builds them.
+"""Kubernetes' external storage tests, their launcher, and the program in their pods. `make tools` leaves them out.
 
 They are newer than the test cluster, because only from Kubernetes 1.37 on do they use version v1 of group snapshots.
 """
