@@ -934,8 +934,8 @@ spec:
                     maximum: 100
                     minimum: 1
                     type: integer
-                    description: Number of metaservers, one per node. Defaults to the pool's replicas or the number
-                      of nodes, whichever is larger
+                    description: Number of metaservers, one per node. Defaults to the pool's replicas, or to the
+                      number of listed nodes if that is larger. Storage nodes that a selector finds do not count
                   nodes:
                     items:
                       maxLength: 253

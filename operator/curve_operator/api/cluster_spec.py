@@ -466,8 +466,8 @@ class Metaserver(Daemon):
         default=None,
         ge=1,
         le=100,
-        description="Number of metaservers, one per node. Defaults to the pool's replicas or the number of nodes, "
-        "whichever is larger",
+        description="Number of metaservers, one per node. Defaults to the pool's replicas, or to the number of listed "
+        "nodes if that is larger. Storage nodes that a selector finds do not count",
     )
     nodes: list[NODE_NAME] | None = Field(
         default=None,
