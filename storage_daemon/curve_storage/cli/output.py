@@ -111,6 +111,9 @@ def show_rows(rows: Sequence[dict[str, Any]], columns: Sequence[Column], format:
 
     def render(out: Console) -> None:
         if rows:
+            if not sys.stdout.isatty():
+                # A script needs whole IDs and states, however long the lines become.
+                out.width = sys.maxsize
             out.print(table(rows, columns))
         else:
             out.print(empty)

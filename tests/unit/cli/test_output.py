@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from operator import itemgetter
 from pathlib import Path
 
 import pytest
@@ -169,3 +170,9 @@ def test_command_groups_list_their_commands_in_help(
     for group in ("volume", "server", "chunkserver", "pool", "copyset", "scheduler", "playground"):
         code, out, _err = run(monkeypatch, capsys, group, "--help")
         assert code == 0 and "Commands" in out
+
+
+def test_piped_table_is_never_truncated(capsys: pytest.CaptureFixture[str]) -> None:
+    row = {"id": "a" * 36, "state": "restoring", "message": "b" * 300}
+    show_rows([row], [Column(key.upper(), itemgetter(key)) for key in row], Format.TABLE, empty="")
+    assert capsys.readouterr().out.split() == ["ID", "STATE", "MESSAGE", *row.values()]
