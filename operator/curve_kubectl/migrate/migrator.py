@@ -138,6 +138,8 @@ class Migrator:
         if phase_of(pod) == "Pending":
             pending = {each["metadata"]["uid"] for each in observed.temporary.values() if phase_of(each) == "Pending"}
             events = self._curve.get("events", "--field-selector=type=Warning")
+            # The scheduler also warns while a new volume is simply being provisioned.
+            events = [each for each in events if "unbound immediate PersistentVolumeClaims" not in each["message"]]
             latest = {each["involvedObject"].get("uid"): each["message"] for each in events}
             # A PVC's warning usually explains that of the pod.
             order = sorted(pending & latest.keys(), key=lambda uid: uid == pod["metadata"]["uid"])
