@@ -1,7 +1,7 @@
 """Compare ten volumes that are loaded at once with a single one. Requires root and fio.
 
 The queue depth for each volume is the same in both cases, which alternate. Together, the ten must be at least as fast
-as one alone. The exit status is 1 if a goal is missed.
+as one alone. The exit status is 1 if a goal is missed. A second table shows the CPU time behind each rate.
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
+from statistics import median_low
+from time import monotonic
+from typing import NamedTuple
 
 from bench.block.snapshots import Figure, print_figures, ratio
-from bench.harness import block_jobs
-from bench.harness.cluster import LOG_SIZE, benchmark_cluster, passes, progress, require, workspace
+from bench.harness import block_jobs, output, proc_stats
+from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 from curve_storage.units import GiB, MiB, parse_size
 
 VOLUMES = 10
@@ -23,14 +25,31 @@ _KEYS = ("write_4k_qd32", "read_4k_qd32", "write_1m_qd4", "read_1m_qd4")
 _AREA_BYTES = 64 * MiB
 
 
-def total_rate(job: block_jobs.Job, devices: Sequence[str], runtime: float, directory: Path) -> float:
-    """Run a job on all devices at once, and return the sum of their rates."""
+class Run(NamedTuple):
+    """The total rate of one run, the cores that it kept busy, and the daemons' CPU microseconds for each request."""
+
+    rate: float
+    cores: float
+    data_process_us: float
+    chunkserver_us: float
+
+
+def measure(
+    cluster: BenchmarkCluster, job: block_jobs.Job, devices: Sequence[str], runtime: float, directory: Path
+) -> Run:
+    """Run a job on all devices at once."""
+    names = cluster.processes()
+    before, busy, began = proc_stats.read(names), proc_stats.machine_busy(), monotonic()
     depth = int(job.key.rpartition("qd")[2]) * len(devices)
     result = block_jobs.run(
         job, "fuse", ":".join(devices), size=len(devices) * _AREA_BYTES, runtime=runtime,
         report=directory / "fio.json", extra=(f"--iodepth={depth}",),
     )  # fmt: skip
-    return result.value
+    cores = (proc_stats.machine_busy() - busy) / (monotonic() - began)
+    spent = proc_stats.spent(before, proc_stats.read(names), names)
+    chunkservers = sum(usage.cpu for name, usage in spent.items() if name.startswith("chunkserver"))
+    scale = 1e6 / result.operations
+    return Run(result.value, cores, spent["volume"].cpu * scale, chunkservers * scale)
 
 
 def main() -> None:
@@ -45,6 +64,7 @@ def main() -> None:
     require("fio")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     figures: list[Figure] = []
+    costs = output.columns(("load", "volumes", "busy cores", "data processes, µs", "chunkservers, µs"), left=("load",))
     with (
         workspace(options.dir, say) as directory,
         benchmark_cluster(directory, say, disk_size=20 * GiB, sparse=True, log_size=options.log_size) as cluster,
@@ -58,12 +78,16 @@ def main() -> None:
         for job in (job for job in block_jobs.JOBS if job.key in _KEYS):
             say(f"measuring {job.title}")
             rounds = [
-                [total_rate(job, loaded, options.runtime, directory) for loaded in (devices, devices[:1])]
+                [measure(cluster, job, loaded, options.runtime, directory) for loaded in (devices, devices[:1])]
                 for _ in range(options.rounds)
             ]
-            ten, one = map(median, zip(*rounds, strict=True))
-            figures.append(ratio(f"{job.title}: ten volumes / one", ten, one, job.unit, at_least=1))
+            ten, one = map(median_low, zip(*rounds, strict=True))
+            figures.append(ratio(f"{job.title}: ten volumes / one", ten.rate, one.rate, job.unit, at_least=1))
+            for volumes, run in ((VOLUMES, ten), (1, one)):
+                times = f"{run.data_process_us:,.0f}", f"{run.chunkserver_us:,.0f}"
+                costs.add_row(job.title, str(volumes), f"{run.cores:.1f}", *times)
     print_figures(figures)
+    output.console(160).print(costs)
     sys.exit(any("missed" in figure.row() for figure in figures))
 
 
