@@ -15,7 +15,7 @@ from typing import Any
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import InUse, NotFound
+from curve_storage.errors import FullCopyRequired, InUse, NotFound
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import snapshots_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -170,7 +170,11 @@ class SnapshotClient(ClientMachine):
     async def _clone(self, key: tuple[int, int]) -> None:
         """Clone a snapshot and write to the clone. Then flatten it, or give it a snapshot to be cloned in turn."""
         target = pb.CreateVolumeRequest(path=f"/clone{next(self._numbers)}")
-        reply = await self._call(self._service.Clone, snapshots_pb2.CloneRequest(source=_ref(key), target=target))
+        try:
+            reply = await self._call(self._service.Clone, snapshots_pb2.CloneRequest(source=_ref(key), target=target))
+        except FullCopyRequired:
+            # The MDS refuses a clone for which a disk of the source has no room, as happens during a flood.
+            return
         clone, image = reply.volume.id, self._snapshots[key]
         device = await self._open(clone)
         for _ in range(3):
