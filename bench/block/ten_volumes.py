@@ -26,7 +26,14 @@ _AREA_BYTES = 64 * MiB
 
 
 class Run(NamedTuple):
-    """The total rate of one run, the cores that it kept busy, and the daemons' CPU microseconds for each request."""
+    """The result of one fio run on one or more volumes.
+
+    Attributes:
+        rate: The sum over the volumes, in the job's unit (IOPS or MiB/s).
+        cores: The mean number of busy cores on the machine.
+        data_process_us: The CPU microseconds that the volumes' data processes used for each request.
+        chunkserver_us: The same for the chunkservers.
+    """
 
     rate: float
     cores: float
@@ -37,7 +44,7 @@ class Run(NamedTuple):
 def measure(
     cluster: BenchmarkCluster, job: block_jobs.Job, devices: Sequence[str], runtime: float, directory: Path
 ) -> Run:
-    """Run a job on all devices at once."""
+    """Run one fio job on all `devices` at once, and return their total rate and its cost in CPU time."""
     names = cluster.processes()
     before, busy, began = proc_stats.read(names), proc_stats.machine_busy(), monotonic()
     depth = int(job.key.rpartition("qd")[2]) * len(devices)

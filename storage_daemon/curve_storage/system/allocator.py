@@ -6,8 +6,8 @@ import asyncio
 import ctypes
 
 from curve_storage.system import buffers
+from curve_storage.units import MiB
 
-_MIB = 1 << 20
 # The parameters of mallopt(3).
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _RELEASE_SECONDS = 60.0
@@ -23,8 +23,8 @@ def reuse_large_buffers() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, 8 * _MIB)
-        mallopt(_M_TRIM_THRESHOLD, 16 * _MIB)
+        mallopt(_M_MMAP_THRESHOLD, 8 * MiB)
+        mallopt(_M_TRIM_THRESHOLD, 16 * MiB)
 
 
 def release_free_memory_regularly(interval: float = _RELEASE_SECONDS) -> None:

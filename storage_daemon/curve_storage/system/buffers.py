@@ -66,7 +66,7 @@ _pools: WeakSet[BufferPool] = WeakSet()
 
 
 def clear_pools() -> None:
-    """Clear every pool of this process.
+    """Make every `BufferPool` of this process give up its buffers, which returns the unused ones to the kernel.
 
     Otherwise a pool would keep the buffers of its busiest moment, whose sizes may leave no room for those needed now.
     """

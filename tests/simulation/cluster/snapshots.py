@@ -172,8 +172,10 @@ class SnapshotClient(ClientMachine):
         target = pb.CreateVolumeRequest(path=f"/clone{next(self._numbers)}")
         try:
             reply = await self._call(self._service.Clone, snapshots_pb2.CloneRequest(source=_ref(key), target=target))
-        except FullCopyRequired:
-            # The MDS refuses a clone for which a disk of the source has no room, as happens during a flood.
+        except FullCopyRequired as error:
+            # The workload sometimes fills the disks. Any other reason to refuse the clone is a fault.
+            if "which has room for" not in str(error):
+                raise
             return
         clone, image = reply.volume.id, self._snapshots[key]
         device = await self._open(clone)
