@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
-from rich.console import Console, RenderableType
+from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
@@ -111,9 +111,6 @@ def show_rows(rows: Sequence[dict[str, Any]], columns: Sequence[Column], format:
 
     def render(out: Console) -> None:
         if rows:
-            if not sys.stdout.isatty():
-                # A script needs whole IDs and states, however long the lines become.
-                out.width = sys.maxsize
             out.print(table(rows, columns))
         else:
             out.print(empty)
@@ -121,8 +118,15 @@ def show_rows(rows: Sequence[dict[str, Any]], columns: Sequence[Column], format:
     show(list(rows), format, render)
 
 
+class _Table(Table):
+    """A table that is truncated only on a terminal, because a script needs whole IDs and states."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        return super().__rich_console__(console, options if console.is_terminal else options.update_width(sys.maxsize))
+
+
 def table(rows: Sequence[dict[str, Any]], columns: Sequence[Column]) -> Table:
-    result = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
+    result = _Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for column in columns:
         result.add_column(column.title, justify="right" if column.right else "left", no_wrap=True)
     for row in rows:

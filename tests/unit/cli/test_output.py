@@ -9,13 +9,23 @@ from pathlib import Path
 
 import pytest
 import yaml
+from rich.console import Group
 
 from curve_storage import errors
 from curve_storage.cli import exits
 from curve_storage.cli import main as cli
 from curve_storage.cli.commands.volume import parse_labels
 from curve_storage.cli.connect import find_host_socket, volume_ref
-from curve_storage.cli.output import Column, Format, format_timestamp, message_to_dict, show_rows
+from curve_storage.cli.output import (
+    Column,
+    Format,
+    console,
+    format_timestamp,
+    message_to_dict,
+    print_trimmed,
+    show_rows,
+    table,
+)
 from curve_storage.proto import mds_pb2, volumehost_pb2
 
 
@@ -174,5 +184,7 @@ def test_command_groups_list_their_commands_in_help(
 
 def test_piped_table_is_never_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     row = {"id": "a" * 36, "state": "restoring", "message": "b" * 300}
-    show_rows([row], [Column(key.upper(), itemgetter(key)) for key in row], Format.TABLE, empty="")
-    assert capsys.readouterr().out.split() == ["ID", "STATE", "MESSAGE", *row.values()]
+    columns = [Column(key.upper(), itemgetter(key)) for key in row]
+    show_rows([row], columns, Format.TABLE, empty="")
+    print_trimmed(console(), Group(table([row], columns)))
+    assert capsys.readouterr().out.split() == ["ID", "STATE", "MESSAGE", *row.values()] * 2
