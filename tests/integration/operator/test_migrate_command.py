@@ -161,6 +161,19 @@ def test_migration_survives_an_interruption_after_every_step_and_can_be_taken_ba
     tenant.assert_uses("other", "Retain")
 
 
+def test_wait_for_the_new_volume_shows_only_warnings_that_need_attention(tenant: Tenant) -> None:
+    def step_after_warning(name: str, message: str) -> Step:
+        subject = {"kind": "Pod", "namespace": SYSTEM, "name": name_of(pod), "uid": pod["metadata"]["uid"]}
+        tenant.plane.apply(item("Event", f"{SYSTEM}/{name}", type="Warning", message=message, involvedObject=subject))
+        return tenant.take_steps(tenant.move, until=lambda step: True)
+
+    tenant.take_steps(tenant.move, until=lambda step: step.action == "wait" and "new volume" in step.message)
+    (pod,) = (each for each in tenant.temporary() if each["kind"] == "Pod")
+    harmless = "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims."
+    assert step_after_warning("provisioning", harmless).warning == ""
+    assert step_after_warning("no-memory", "3 Insufficient memory").warning == "3 Insufficient memory"
+
+
 def test_two_commands_at_once_make_one_copy(tenant: Tenant) -> None:
     with ThreadPoolExecutor() as pool:
         commands = [pool.submit(tenant.plugin.run, "migrate", "pvc/data", "--to-class=curve") for _ in range(2)]
