@@ -436,8 +436,8 @@ spec:
                 description: Keys for volumes, file systems and all backups. Without it, nothing is encrypted
                 properties:
                   secretName:
-                    description: Existing Secret whose key keys.json holds the output of `curve key generate`. Keep
-                      a copy of it outside the cluster
+                    description: Existing Secret whose key keys.json holds a keyring from `curve key generate`.
+                      Keep a copy of it outside the cluster
                     maxLength: 253
                     minLength: 1
                     type: string

@@ -28,7 +28,7 @@ class Encryption(ApiModel):
     secret_name: str = Field(
         min_length=1,
         max_length=253,
-        description="Existing Secret whose key keys.json holds the output of `curve key generate`. Keep a copy of it "
+        description="Existing Secret whose key keys.json holds a keyring from `curve key generate`. Keep a copy of it "
         "outside the cluster",
     )
     allow_plain_backups: bool = Field(

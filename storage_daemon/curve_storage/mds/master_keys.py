@@ -91,7 +91,7 @@ class MasterKeys:
             raise FailedPrecondition(
                 "cannot set up encryption: the cluster has no keyring",
                 where=where,
-                todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
+                todo="Create one with `curve key generate FILE`. Name its Secret in spec.encryption.secretName of the "
                 "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
             )
         if problem := self.check_keyring(tables):

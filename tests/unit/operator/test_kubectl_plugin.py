@@ -81,11 +81,11 @@ def test_common_options_are_taken_from_anywhere(line: str, forwarded: str | None
     assert main.find_forwarded(invocation) == (forwarded and forwarded.split())
 
 
-def test_keyring_is_generated_before_curve_is_installed() -> None:
-    command = [sys.executable, "-m", "curve_kubectl.main", "key", "generate"]
+def test_keyring_is_generated_before_curve_is_installed(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "curve_kubectl.main", "key", "generate", "keys.json"]
     # Without a PATH, kubectl cannot run.
-    first = subprocess.check_output(command, env=os.environ | {"PATH": ""})
-    assert keyring.parse(first, "output").active == "k1"
+    subprocess.run(command, env=os.environ | {"PATH": ""}, cwd=tmp_path, check=True)
+    assert keyring.load(tmp_path / "keys.json").active == "k1"
 
 
 def test_common_options_hide_no_option_of_a_command() -> None:
