@@ -87,7 +87,7 @@ build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator 
 sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
 	python -m tests.simulation.run_seeds --seeds $(or $(SEEDS),100) $(if $(KIND),--kind $(KIND)) $(if $(filter cluster,$(KIND)),--compiled)
 
-.PHONY: test test-integration test-kubernetes test-full test-parts test-coverage conformance-suites external-suite ci
+.PHONY: test test-integration test-kubernetes test-full test-parts test-coverage conformance-suites ci
 test: check tools-packaged ## Run the static checks, the unit tests, a few simulations and the main integration tests
 	$(SUITE) unit main
 
@@ -102,9 +102,9 @@ test-kubernetes: tools ## Run the tests on a local three-node Kubernetes cluster
 
 # The suites of other projects are compiled first, so that this does not count against the time limit of a part.
 SUITES := $(if $(filter files,$(or $(PART),files)),conformance-suites)
-SUITES += $(if $(filter external-%,$(or $(PART),external-files)),external-suite)
 
 test-full: tools compiled $(SUITES) ## Run all tests, including the slow ones, and report coverage; PART=files runs one part
+	python -m e2e.part_programs $(PART)
 	PATH=$(CURVE_CACHE)/suites/bin:$$PATH $(SUITE) --full $(PART)
 
 test-parts: setup ## List the parts of test-full
@@ -116,9 +116,6 @@ test-coverage: setup ## Check the combined line coverage of the parts of test-fu
 conformance-suites: packages ## Build pjdfstest and fsx; installs Debian's cargo if there is none
 	@command -v cargo > /dev/null || apt-get install -q -y --no-install-recommends cargo-web
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
-
-external-suite: setup ## Build Kubernetes' external storage tests
-	python -m e2e.external
 
 ci: ## Run what CI runs for every change
 	$(MAKE) test
