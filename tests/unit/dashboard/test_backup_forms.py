@@ -6,6 +6,7 @@ import pytest
 
 from curve_operator import inventory
 from curve_operator.dashboard.actions import _find_backup_class
+from curve_operator.dashboard.source import _reduce
 from curve_storage.dashboard.actions import _create_claim_form
 from curve_storage.dashboard.backend import ActionKind
 from curve_storage.dashboard.view import _restrict_state
@@ -40,13 +41,15 @@ def test_restore_form_says_if_damage_is_unknown() -> None:
 
 
 def test_volume_snapshot_knows_the_name_of_its_backup() -> None:
-    metadata = {"namespace": "shop", "name": "data", "uid": "1234"}
+    metadata = {"namespace": "shop", "name": "data", "uid": "1234", "creationTimestamp": "2026-01-01T00:00:00Z"}
     source = {"persistentVolumeClaimName": "data"}
     objects = [
         {"kind": "PersistentVolumeClaim", "metadata": {**metadata, "uid": "other"}, "spec": {}},
         {"kind": "VolumeSnapshot", "metadata": metadata, "spec": {"source": source}},
     ]
-    assert [each.backup_name for each in inventory.convert(objects, "storage").snapshots] == ["snapshot-1234"]
+    snapshots = inventory.convert(objects, "storage").snapshots
+    assert [each.backup_name for each in snapshots] == ["snapshot-1234"]
+    assert inventory.convert([_reduce(each) for each in objects], "storage").snapshots == snapshots
 
 
 def test_backup_gets_only_a_class_that_retains_it() -> None:
