@@ -115,10 +115,11 @@ def test_standby_operator_takes_over_when_leader_is_frozen(box: KubeCluster, sma
         box.wait("the other operator leads", lambda: active_operator(box) not in ("", first), 60)
         print(f"the second operator led {time.monotonic() - began:.1f} s after the first stood still")
         second = active_operator(box)
-        small.await_healthy()
     finally:
+        # Resume it before its liveness probe fails, so that only the lost Lease can explain its exit.
         os.kill(stopped.pid, signal.SIGCONT)
     box.wait("the first operator has ended", lambda: restarts(box, first) > before, 120)
+    small.await_healthy()
     assert active_operator(box) == second
 
 
