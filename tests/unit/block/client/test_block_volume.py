@@ -7,12 +7,12 @@ import itertools
 import random
 import time
 from contextlib import nullcontext
-from unittest import mock
 
 import pytest
 
 from curve_storage import errors
 from curve_storage.block.client import volume as volume_module
+from curve_storage.block.client.cipher import VolumeCipher
 from curve_storage.proto import mds_pb2
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, GiB, KiB, MiB
 from curve_storage.wire.messages import ChunkMeta, MessageType
@@ -339,8 +339,11 @@ async def test_no_tickets_are_issued_that_would_bypass_encryption_or_the_throttl
     await volume.write(CHUNK_SIZE - 4096, bytes(8192))
     issued = volume.issue_tickets(CHUNK_SIZE - 4096, 5000, 0.0)
     assert [(each.chunk, each.offset, each.length) for _, each in issued] == [(1, CHUNK_SIZE - 4096, 4096), (2, 0, 904)]
-    with mock.patch.object(volume, "_cipher"):
-        assert not volume.issue_tickets(0, 1, 0.0)
+    # mock.patch would try to delete the attribute, which a compiled class refuses.
+    volume._cipher = VolumeCipher(bytes(range(64)))
+    assert not volume.issue_tickets(0, 1, 0.0)
+    volume._cipher = None
+    assert volume.issue_tickets(0, 1, 0.0)
     fake.throttle = (20, 0)
     await volume.refresh()
     assert not volume.issue_tickets(0, 1, 0.0)
