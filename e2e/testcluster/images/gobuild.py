@@ -77,7 +77,7 @@ PROGRAMS = {
     )
 }
 CLOUDNATIVE_PG = Program("cloudnative-pg", "cloudnative-pg", f"{_CLOUDNATIVE_PG}/cmd/manager", _CLOUDNATIVE_PG)
-"""Only its own test builds this operator, because that takes minutes."""
+"""`make tools` leaves this operator out, because building it takes minutes."""
 _VELERO = "github.com/vmware-tanzu/velero"
 _VELERO_AWS = f"{_VELERO}-plugin-for-aws"
 VELERO = (
@@ -85,7 +85,7 @@ VELERO = (
     Program("velero-plugin-for-aws", "velero", f"{_VELERO_AWS}/velero-plugin-for-aws", _VELERO_AWS),
     Program("cp-plugin", "velero", f"{_VELERO_AWS}/hack/cp-plugin", _VELERO_AWS),
 )
-"""Velero, its plugin for S3, and the program that installs the plugin. Only their own test builds them."""
+"""Velero, its plugin for S3, and the program that installs the plugin. `make tools` leaves them out."""
 _GINKGO = "github.com/onsi/ginkgo/v2"
 STORAGE_TESTS = (
     Program("storage.test", "storage-tests", "./storage.test", "k8s.io/kubernetes"),

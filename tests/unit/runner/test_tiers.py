@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from e2e import part_programs
 from tests.runner.suite import ROOT
 from tests.runner.tiers import PARTS, TIERS, Stage
 
@@ -54,3 +55,7 @@ def test_ci_runs_every_tier() -> None:
     tiers = " ".join(found for target in targets for found in re.findall(r"\$\(SUITE\) (.*)", recipes[target]))
     assert tiers.split() == list(TIERS)
     assert "\nmake ci\n" in (ROOT / ".ci" / "run").read_text()
+
+
+def test_programs_are_compiled_for_existing_parts() -> None:
+    assert part_programs.PROGRAMS.keys() <= PARTS.keys()
