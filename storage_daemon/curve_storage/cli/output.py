@@ -122,7 +122,7 @@ class _Table(Table):
     """A table that is truncated only on a terminal, because a script needs whole IDs and states."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        return super().__rich_console__(console, options if console.is_terminal else options.update_width(sys.maxsize))
+        return super().__rich_console__(console, options if sys.stdout.isatty() else options.update_width(sys.maxsize))
 
 
 def table(rows: Sequence[dict[str, Any]], columns: Sequence[Column]) -> Table:
