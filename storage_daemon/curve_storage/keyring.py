@@ -72,7 +72,7 @@ def parse(data: bytes, where: str) -> Keyring:
     raise ConfigError(
         f"cannot use the keyring: {cause}",
         where=where,
-        todo="Replace it with your copy. Only if no data needs its keys, delete it and run `curve key generate FILE`",
+        todo="Replace it with your copy. Only if no data needs its keys, create a new one with `curve key generate`",
     )
 
 

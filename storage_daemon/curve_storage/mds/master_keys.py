@@ -124,7 +124,7 @@ class MasterKeys:
             return None
         return FailedPrecondition(
             f"the keyring is outdated: its active key {loaded.active!r} was replaced by a rotation",
-            todo="Make the newest key active again, or add a new one with `curve key generate FILE`",
+            todo="Make the newest key active again, or add a new one with `curve key generate NEW --from OLD`",
         )
 
     def is_lost(self, wrapped: WrappedKey) -> bool:

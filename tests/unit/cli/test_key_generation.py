@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import stat
 from pathlib import Path
 
@@ -9,33 +10,32 @@ import pytest
 
 from curve_storage import keyring
 from curve_storage.cli.key_generation import generate
-from curve_storage.errors import ConfigError, CurveError
+from curve_storage.errors import AlreadyExists, ConfigError, CurveError
 
 
-def test_repeated_command_keeps_the_earlier_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_new_keyring_is_private_and_keeps_the_earlier_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    generate(first := tmp_path / "first.json")
+    generate(second := tmp_path / "second.json", str(first))
+    assert (keyring.load(second).active, keyring.load(second).keys["k1"]) == ("k2", keyring.load(first).keys["k1"])
+    assert stat.S_IMODE(second.stat().st_mode) == 0o600
+    assert capsys.readouterr().out.endswith(f"created {second} with the keys k1, k2; k2 is active\n")
+
+
+def test_existing_file_is_never_overwritten(tmp_path: Path) -> None:
     generate(path := tmp_path / "keys.json")
-    first = keyring.load(path)
-    generate(path)
-    second = keyring.load(path)
-    assert (second.active, second.keys["k1"]) == ("k2", first.keys["k1"])
-    assert capsys.readouterr().out == f"created {path} with the key k1\nadded the key k2 to {path}\n"
-
-
-def test_keyring_behind_a_link_is_changed_and_becomes_private(tmp_path: Path) -> None:
-    generate(path := tmp_path / "keys.json")
-    path.chmod(0o644)
-    (link := tmp_path / "link").symlink_to(path)
-    generate(link)
-    assert (keyring.load(path).active, stat.S_IMODE(path.stat().st_mode)) == ("k2", 0o600)
-
-
-# A failed `kubectl get secret > FILE` leaves an empty file, which must not become a keyring without the old keys.
-@pytest.mark.parametrize("content", ["", '{"active": "k1", "keys": {"k1"'])
-def test_invalid_keyring_is_left_unchanged(tmp_path: Path, content: str) -> None:
-    (path := tmp_path / "keys.json").write_text(content)
-    with pytest.raises(ConfigError, match="cannot use the keyring"):
+    before = path.read_bytes()
+    with pytest.raises(AlreadyExists, match="the file exists"):
         generate(path)
-    assert path.read_text() == content
+    assert path.read_bytes() == before
+
+
+# The standard input is empty after a failed `kubectl get secret`, and the name is empty if a shell variable is unset.
+@pytest.mark.parametrize("source", ["-", "missing.json", ""])
+def test_unreadable_source_creates_no_keyring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    with pytest.raises(ConfigError, match="the keyring"):
+        generate(tmp_path / "keys.json", source)
+    assert not any(tmp_path.iterdir())
 
 
 def test_missing_directory_is_reported(tmp_path: Path) -> None:

@@ -48,7 +48,6 @@ PORTABLE = (
     "keyring",
     "pool_names",
     "programs",
-    "system.atomic_file",
     "system.headroom",
     "system.kernel",
     "telemetry.claims",
