@@ -84,7 +84,7 @@ def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
         """Rotate the key and remove the old one, so that the volumes can move to other nodes only with the new one."""
         servers = {**mysql.servers(), **postgres.servers()}
         guides.follow("encrypt-data", "Rotate the key")
-        keys = json.loads((tmp_path / "new-keys.json").read_text())
+        keys = json.loads(max(tmp_path.glob("keys-*.json")).read_text())
         new = keys["active"]
         rotated = dict.fromkeys(keys["keys"], "unused") | {new: "active"}
         box.wait("old key unused", lambda: key_states(box) == rotated, 300, every=5)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,6 +19,7 @@ from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import measure
 from curve_storage.diagnosis.report import CLAIM, CRITICAL, INFO, Explanation, Finding, Rates
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+from curve_storage.system.atomic_file import open_private
 
 T = TypeVar("T")
 
@@ -104,7 +104,7 @@ def _measure_repeatedly(collect: Callable[[], ClusterState], seconds: float) -> 
 def save_bundle(path: Path, states: Sequence[ClusterState], files: Iterable[tuple[str, bytes]], output: Format) -> None:
     """Write a support bundle that only its owner can read, and print its name."""
     try:
-        with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        with open(path, "wb", opener=open_private) as file:
             bundle.write_bundle(file, states, files)
     except OSError as error:
         raise InvalidArgument(

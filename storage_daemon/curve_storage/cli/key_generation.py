@@ -12,6 +12,7 @@ import typer
 
 from curve_storage import keyring
 from curve_storage.errors import AlreadyExists, CurveError
+from curve_storage.system.atomic_file import fsync_directory, open_private
 
 
 def generate(
@@ -29,9 +30,7 @@ def generate(
         old = keyring.load(Path(source))
     new = keyring.with_new_key(old, secrets.token_bytes(keyring.KEY_BYTES))
     try:
-        with open(file, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as output:
-            print(new.encode(), file=output, flush=True)
-            os.fsync(output.fileno())
+        _create_file(file, new.encode())
     except FileExistsError as error:
         raise AlreadyExists(
             "cannot create the keyring: the file exists, and may hold the only copy of a key",
@@ -44,4 +43,17 @@ def generate(
             where=str(file),
             todo="Check the path, its permissions and the free space",
         ) from error
-    print(f"created {file} with the keys {', '.join(new.keys)}; {new.active} is active")
+    kept = f", and kept {', '.join(old.keys)}" if old else ""
+    print(f"created {file} with the active key {new.active}{kept}")
+
+
+def _create_file(file: Path, text: str) -> None:
+    with open(file, "x", opener=open_private) as output:
+        try:
+            print(text, file=output, flush=True)
+            os.fsync(output.fileno())
+        except OSError:
+            # An incomplete file would block the next attempt, or be mistaken for a keyring.
+            file.unlink()
+            raise
+    fsync_directory(file.parent)

@@ -28,6 +28,11 @@ def fsync_directory(path: Path | str) -> None:
         os.close(descriptor)
 
 
+def open_private(path: str, flags: int) -> int:
+    """Open a file, and make it accessible only to its owner if it is new. This is an `opener` for `open`."""
+    return os.open(path, flags, 0o600)
+
+
 def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """Atomically and durably replace the file at `path`. If writing raises OSError, the old file is unchanged."""
     temporary = path.with_name(path.name + TEMPORARY)

@@ -12,13 +12,13 @@ are too old to guess. That file needs no checksum, because the kernel ignores a 
 
 from __future__ import annotations
 
-import os
 import struct
 import zlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from curve_storage.fuse import abi
+from curve_storage.system.atomic_file import open_private
 
 if TYPE_CHECKING:
     from curve_storage.fs.client.cipher import FileCipher
@@ -40,7 +40,7 @@ def save(directory: Path, requests: list[bytes], cipher: FileCipher | None = Non
     if cipher is not None:
         sealed = [cipher.seal(each, _PURPOSE) for each in requests]
         requests = [_LENGTH.pack(_LENGTH.size + len(each)) + each for each in sealed]
-    with open(_path(directory, cipher), "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+    with open(_path(directory, cipher), "wb", opener=open_private) as file:
         # Write the small ones first, so that a nearly full disk loses as few as possible.
         for request in sorted(requests, key=len):
             file.write(request)
