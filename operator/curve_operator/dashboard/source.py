@@ -107,7 +107,8 @@ def _reduce(item: Manifest) -> Manifest:
         item["status"].pop("images", None)
     elif item["kind"] == "VolumeSnapshot":
         # Schedules keep several of these for every claim.
-        item["metadata"] = {key: item["metadata"][key] for key in ("namespace", "name", "uid", "creationTimestamp")}
+        for key in ("annotations", "finalizers", "labels", "ownerReferences"):
+            item["metadata"].pop(key, None)
     elif item["kind"] == "Pod":
         if not (inventory.claims_of(item) or inventory.component_of(item, item["metadata"]["namespace"])):
             return {}
