@@ -1,4 +1,4 @@
-"""Compile the Go programs that only some parts of the full run need, unless they are in the cache already.
+"""Compile the Go programs that only some parts of `make test-full` need, unless they are in the cache already.
 
 The arguments are the names of parts, by default all. `make test-full` runs this first, so that compiling does not count
 against the time limit of a part.

@@ -77,7 +77,7 @@ PROGRAMS = {
     )
 }
 CLOUDNATIVE_PG = Program("cloudnative-pg", "cloudnative-pg", f"{_CLOUDNATIVE_PG}/cmd/manager", _CLOUDNATIVE_PG)
-"""`make tools` leaves this operator out, because building it takes minutes."""
+"""The CloudNativePG operator for PostgreSQL. `make tools` leaves it out, because building it takes minutes."""
 _VELERO = "github.com/vmware-tanzu/velero"
 _VELERO_AWS = f"{_VELERO}-plugin-for-aws"
 VELERO = (

@@ -66,7 +66,7 @@ _pools: WeakSet[BufferPool] = WeakSet()
 
 
 def clear_pools() -> None:
-    """Make every `BufferPool` of this process give up its buffers, which returns the unused ones to the kernel.
+    """Make every `BufferPool` of this process release its buffers, which returns the unused ones to the kernel.
 
     Otherwise a pool would keep the buffers of its busiest moment, whose sizes may leave no room for those needed now.
     """
