@@ -60,6 +60,18 @@ def add(site: Site, *objects: dict[str, Any]) -> None:
     site.plane.apply(namespace, *({**each, "metadata": each["metadata"] | {"namespace": "shop"}} for each in objects))
 
 
+def replace_from_file(site: Site, name: str) -> None:
+    """Replace a resource with its original manifest, as a GitOps tool does."""
+
+    def is_replaced() -> bool:
+        done = site.plane.kubectl("replace", "-f", str(site.directory / name))
+        # kubectl reads the resource's version first, and the operator may update the status before kubectl writes.
+        assert done.returncode == 0 or "(Conflict)" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    site.until(f"{name} has replaced the resource", is_replaced)
+
+
 def deploy(site: Site) -> None:
     add(site, stateful_set("db", claim("data"), claim("log", storage_class="retained")), SHARED)
     site.until("the PVCs exist", lambda: {"data-db-0", "log-db-0"} <= phases(site).keys())
@@ -207,9 +219,8 @@ def test_failback_after_a_disaster_returns_the_newest_blocks_and_files(sites: tu
         attach_and_detach(a)
     with pytest.raises(grpc.RpcError, match="Expand the PVC at the primary"):
         call_driver(a, "ControllerExpandVolume", capacity_range={"required_bytes": 2 * GiB})
-    # This is what a GitOps tool does.
-    for site, name in ((a, "primary.yaml"), (b, "standby.yaml")):
-        site.kubectl("replace", "-f", str(site.directory / name))
+    replace_from_file(a, "primary.yaml")
+    replace_from_file(b, "standby.yaml")
     a.kubectl("delete", "namespace", "shop")
     a.until("the PersistentVolumes are gone", lambda: not a.get("pv")["items"])
     deploy(a)
