@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import time
+import uuid
 
 import pytest
 
@@ -35,8 +36,10 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
     checker = Checker(areas, seed)
     config = load_client_config(playground.directory / "client.yaml")
     cluster = Cluster(config)
-    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/crash", size=2 * GiB), timeout=30)
-    volume = await BlockVolume.open(cluster, path="/crash")
+    # The tests share the playground, and creating a volume again returns the existing one with its data.
+    path = f"/crash-{uuid.uuid4().hex}"
+    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=2 * GiB), timeout=30)
+    volume = await BlockVolume.open(cluster, path=path)
     for crash in range(rounds):
         checker.start(volume)
         await checker.progress(50, 60)
@@ -64,7 +67,7 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
             await asyncio.wait_for(large, 120)
         else:
             cluster = Cluster(config)
-            volume = await BlockVolume.open(cluster, path="/crash")
+            volume = await BlockVolume.open(cluster, path=path)
         async with asyncio.timeout(120):
             compared = await checker.verify(volume)
         print(
