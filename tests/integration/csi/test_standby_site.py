@@ -61,7 +61,7 @@ def add(site: Site, *objects: dict[str, Any]) -> None:
 
 
 def replace_from_file(site: Site, name: str) -> None:
-    """Replace a resource with its original manifest, as a GitOps tool does."""
+    """Replace a resource with its original manifest, as a GitOps tool does, and try again after a conflict."""
 
     def is_replaced() -> bool:
         done = site.plane.kubectl("replace", "-f", str(site.directory / name))

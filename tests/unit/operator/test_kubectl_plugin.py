@@ -48,6 +48,7 @@ PORTABLE = (
     "keyring",
     "pool_names",
     "programs",
+    "system.atomic_file",
     "system.headroom",
     "system.kernel",
     "telemetry.claims",
