@@ -42,7 +42,8 @@ pytestmark = [
 ]
 
 
-MDS = {"over_provisioning": 4}
+# Each test creates a volume that is as large as a disk, and none is deleted.
+MDS = {"over_provisioning": 100}
 
 
 @pytest.fixture
