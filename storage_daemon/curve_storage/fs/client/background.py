@@ -1,4 +1,4 @@
-"""The periodic tasks of a mount: renewing its session and reservations, and flushing."""
+"""The periodic tasks of a mount: renewing its session and reservations, flushing, and freeing unused read-ahead."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Final
 from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
+from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.protocol.model import INO_BITS
@@ -45,6 +46,7 @@ class BackgroundTasks:
 
     def start(self, *, read_only: bool) -> None:
         self._start_in_each_partition(SESSION_RENEW_INTERVAL, self._renew)
+        self._filesystem.start(self._run_periodically(READ_AHEAD_IDLE_SECONDS, self._evict_read_ahead))
         if not read_only:
             self._filesystem.start(self._run_periodically(1.0, self._flush_old))
             self._start_in_each_partition(RENEW_INTERVAL, self._filesystem.admission.renew)
@@ -75,6 +77,9 @@ class BackgroundTasks:
             await self._metadata.flush_journals(partition_ino)
             await self._metadata.execute(partition_ino, RenewSession(oldest_object=oldest))
             self._reported_objects[partition_ino] = oldest
+
+    async def _evict_read_ahead(self) -> None:
+        self._filesystem.objects.evict_unwanted()
 
     async def _flush_old(self) -> None:
         filesystem = self._filesystem

@@ -489,6 +489,21 @@ class Filesystem:
                 _remember(self._cached_versions, ino, version)
         await self.uncharge_if_closed(ino)
 
+    def on_forgotten(self, ino: int) -> None:
+        """Free what is remembered about an inode that the kernel may have dropped, together with its cached pages."""
+        self._cached_versions.pop(ino, None)
+        # The last change of a linked file is kept, because a lookup in flight may still return an older inode.
+        if (written := self._written.get(ino)) is not None and not written.links:
+            del self._written[ino]
+
+    async def on_unlinked(self, unlinked: list[int]) -> None:
+        """Record that this mount has removed the last name of these inodes."""
+        for ino in unlinked:
+            # Replies in flight still need the entry, so it is only marked for `on_forgotten`.
+            if (written := self._written.get(ino)) is not None:
+                self._written[ino] = replace(written, links=0)
+        await self.charge_if_open(unlinked)
+
     async def charge_if_open(self, unlinked: list[int]) -> None:
         """Make the files that have just lost their last name count towards the quota if this mount has them open."""
         for ino in unlinked:

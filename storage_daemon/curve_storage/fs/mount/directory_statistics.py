@@ -55,6 +55,10 @@ class DirectoryStatistics:
             self._quota_dirs.clear()
         self._quota_dirs[inode.ino] = inode.quota_dir
 
+    def on_forgotten(self, ino: int) -> None:
+        """Forget the quota directory of an inode that the kernel may have dropped."""
+        self._quota_dirs.pop(ino, None)
+
     def find(self, ino: int) -> SessionStatistics | None:
         """Return the statistics of an inode's quota directory, or None if it has none or it is unknown."""
         quota_dir = self._quota_dirs.get(ino)

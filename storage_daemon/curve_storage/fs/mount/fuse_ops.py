@@ -118,6 +118,8 @@ class FilesystemOperations(Operations):
 
     def forget(self, inode: int, lookups: int) -> None:
         self._moved.parents.pop(inode, None)
+        self._files.on_forgotten(inode)
+        self.directories.on_forgotten(inode)
 
     def _entry(self, parent: int, name: bytes, inode: Inode, answer: KernelReply) -> bytes:
         """Encode the FUSE reply for a name and its inode."""
@@ -222,7 +224,7 @@ class FilesystemOperations(Operations):
         self._listings.forget(ino)
         reply = await self._metadata.execute(ino, command, request.fuse_request_id)
         self._cache.forget((ino, command.name))
-        await self._files.charge_if_open(reply.unlinked)
+        await self._files.on_unlinked(reply.unlinked)
         return b""
 
     async def _rmdir(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -246,7 +248,7 @@ class FilesystemOperations(Operations):
         moved = self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
         if moved in self._moved.parents:
             self._moved.parents[moved] = target
-        await self._files.charge_if_open(reply.unlinked)
+        await self._files.on_unlinked(reply.unlinked)
         return b""
 
     async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:

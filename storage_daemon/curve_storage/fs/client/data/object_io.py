@@ -37,6 +37,8 @@ _MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
 """The memory limit, in bytes, for objects that are downloaded before an application reads them (read-ahead)."""
 _MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
 """The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
+READ_AHEAD_IDLE_SECONDS: Final = 30.0
+"""Seconds for which a sequential reader can pause without losing the blocks that were read ahead."""
 MAX_PREFETCH_BUDGET: Final = 12 * MiB
 """The most bytes of small files that are prefetched before any of them is read."""
 _BUDGET_PER_USED_BYTE: Final = 1.5
@@ -129,6 +131,8 @@ class SliceStore:
         """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
         """The read-ahead blocks that have been read to their end."""
+        self._wanted: set[_BlockKey] = set()
+        """The blocks that `read_ahead` has asked for since the last call of `evict_unwanted`."""
         self._prefetched: set[_BlockKey] = set()
         """The blocks that `prefetch` has requested and that have not been read yet."""
         self._prefetch_budget = float(MAX_PREFETCH_BUDGET)
@@ -351,6 +355,7 @@ class SliceStore:
                     self._get(ino, file_slice, block * OBJECT_SIZE, (block + 1) * OBJECT_SIZE)
                 )
                 self._blocks[key].add_done_callback(partial(self._on_fetched, key))
+            self._wanted.add(key)
             evict_unread = False
 
     def _make_room(self, cost: int, *, evict_unread: bool) -> bool:
@@ -375,8 +380,19 @@ class SliceStore:
             self._blocks[key].cancel()
             self._evict(key)
 
+    def evict_unwanted(self) -> None:
+        """Free the downloaded blocks that `read_ahead` has not asked for since the previous call.
+
+        A sequential reader asks for its blocks again with every read. Without this call, other blocks would stay
+        although their slice has been compacted, or their prefetched file is never opened.
+        """
+        for key in [key for key, task in self._blocks.items() if task.done() and key not in self._wanted]:
+            self._evict(key)
+        self._wanted.clear()
+
     def _evict(self, key: _BlockKey) -> None:
         del self._blocks[key], self._costs[key]
+        self._wanted.discard(key)
         self._consumed.discard(key)
         self._prefetched.discard(key)
 

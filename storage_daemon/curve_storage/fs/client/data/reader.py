@@ -10,7 +10,7 @@ from typing import Final
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.client.data.extents import ExtentMap
-from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS, SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests.attributes import GetInode
@@ -85,6 +85,7 @@ class ContentReader:
         self._objects = objects
         self._chunks: OrderedDict[int, _ChunkSlices] = OrderedDict()
         self._next = self._sequential_bytes = 0
+        self._read_at = 0.0
 
     def update_inode(self, inode: Inode | None) -> Inode:
         """Adopt `inode` if it is newer than the known one, and return the newest."""
@@ -110,7 +111,10 @@ class ContentReader:
     async def read(self, offset: int, size: int) -> Buffer:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        is_sequential = abs(offset - self._next) <= size
+        is_near = abs(offset - self._next) <= size
+        # A reader that pauses for longer loses its blocks, and would download all of them again with every read.
+        previous, self._read_at = self._read_at, self._metadata.clock.monotonic()
+        is_sequential = is_near and self._read_at - previous < READ_AHEAD_IDLE_SECONDS
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
         while True:
