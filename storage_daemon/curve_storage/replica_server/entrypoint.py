@@ -49,6 +49,7 @@ def run(name: str, description: str, model: type[DaemonConfig], create_server: C
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()
+    allocator.reuse_large_buffers()
     try:
         config = load(model, arguments.config)
         logs.configure(config.log_level, name, config.name)

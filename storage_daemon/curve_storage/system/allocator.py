@@ -17,8 +17,8 @@ def reuse_large_buffers() -> None:
     """Make glibc keep up to 16 MiB of freed memory for reuse. Call it before any thread starts.
 
     By default, glibc returns a freed buffer of a few MiB to the kernel, and the next one then causes a page fault for
-    every 4 KiB. All threads share one arena, because the limit would otherwise apply to each of them. This does nothing
-    with other C libraries.
+    every 4 KiB. All threads share one arena, because the limit would otherwise apply to each of them, and
+    malloc_trim(3) shrinks only the first. This does nothing with other C libraries.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
