@@ -1,8 +1,12 @@
 """Sample the memory and the open descriptors of the daemons, and find those whose usage keeps growing.
 
-Each process's samples are divided into three periods of equal length. The usage keeps growing if its median rises from
-the first period to the second, and again from the second to the third. A single step, such as a cache that fills, or a
-peak during a fault, does not count.
+Each process's samples are divided into three periods of equal length. The usage keeps growing if it rises from the
+first period to the second, and again from the second to the third. A single step, such as a cache that fills in the
+first period, or a peak during a fault, does not count.
+
+The memory of a period is its minimum. Daemons keep tens of MiB of buffers for reuse and release them every minute, so
+most samples depend on recent work, while a leak raises the minimum too. The descriptors of a period are their median,
+because a network fault closes connections.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ def take_sample(pid: int, now: float) -> Sample | None:
 
 @dataclass(frozen=True)
 class Trend:
-    """The median usage of one process in each of three periods, which together lasted `seconds`."""
+    """The minimum memory and the median descriptors of a process in three periods that together lasted `seconds`."""
 
     name: str
     seconds: float
@@ -71,7 +75,7 @@ def find_trend(name: str, samples: Sequence[Sample]) -> Trend | None:
     return Trend(
         name,
         samples[-1].at - samples[0].at,
-        tuple(statistics.median_low(each.memory for each in period) for period in periods),
+        tuple(min(each.memory for each in period) for period in periods),
         tuple(statistics.median_low(each.descriptors for each in period) for period in periods),
     )
 
