@@ -1,12 +1,12 @@
 """Sample the memory and the open descriptors of the daemons, and find those whose usage keeps growing.
 
-Each process's samples are divided into three periods of equal length. The usage keeps growing if it rises from the
-first period to the second, and again from the second to the third. A single step, such as a cache that fills in the
-first period, or a peak during a fault, does not count.
+Each process's samples are divided into three periods of equal length. The usage keeps growing if its median rises from
+the first period to the second, and again from the second to the third. A single step, such as a cache that fills, or a
+peak during a fault, does not count.
 
-The memory of a period is its minimum. Daemons keep tens of MiB of buffers for reuse and release them every minute, so
-most samples depend on recent work, while a leak raises the minimum too. The descriptors of a period are their median,
-because a network fault closes connections.
+A busy daemon keeps tens of MiB of buffers for up to a minute, so most samples of its memory depend on its recent work.
+Each period is therefore divided again, and the median is taken of the minima of those windows. The minimum of a whole
+period would miss a leak that begins late, or whose memory a single fault frees.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ DESCRIPTOR_TOLERANCE = 3
 MIN_JUDGED_SECONDS = 1800.0
 """Over a shorter time, a process that is still warming up cannot be told from one that leaks."""
 _PERIODS = 3
+_WINDOWS_PER_PERIOD = 3
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ def take_sample(pid: int, now: float) -> Sample | None:
 
 @dataclass(frozen=True)
 class Trend:
-    """The minimum memory and the median descriptors of a process in three periods that together lasted `seconds`."""
+    """The median usage of one process in each of three periods, which together lasted `seconds`."""
 
     name: str
     seconds: float
@@ -71,13 +72,22 @@ def find_trend(name: str, samples: Sequence[Sample]) -> Trend | None:
     """Return the trend of one process's samples, or None if there are too few."""
     if len(samples) < _PERIODS:
         return None
-    periods = [samples[len(samples) * n // _PERIODS : len(samples) * (n + 1) // _PERIODS] for n in range(_PERIODS)]
+    periods = _divide(samples, _PERIODS)
     return Trend(
         name,
         samples[-1].at - samples[0].at,
-        tuple(min(each.memory for each in period) for period in periods),
+        tuple(map(_retained_memory, periods)),
         tuple(statistics.median_low(each.descriptors for each in period) for period in periods),
     )
+
+
+def _divide(samples: Sequence[Sample], parts: int) -> list[Sequence[Sample]]:
+    return [samples[len(samples) * n // parts : len(samples) * (n + 1) // parts] for n in range(parts)]
+
+
+def _retained_memory(period: Sequence[Sample]) -> int:
+    windows = _divide(period, _WINDOWS_PER_PERIOD)
+    return statistics.median_low(min(each.memory for each in window) for window in windows if window)
 
 
 def _always_rises(values: Sequence[int], tolerance: int) -> bool:

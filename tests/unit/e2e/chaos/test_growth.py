@@ -27,10 +27,12 @@ def keeps_growing(usage: Usage, minutes: int = 45) -> bool:
         pytest.param(lambda minute: (100 + minute // 2, 50), True, id="memory leak"),
         pytest.param(lambda minute: (100, 50 + minute // 3), True, id="descriptor leak"),
         pytest.param(lambda minute: (100 + minute + 300 * (minute % 4 == 0), 50), True, id="leak with peaks"),
-        pytest.param(lambda minute: (100 + 10 * min(minute, 15), 50), False, id="cache that fills"),
+        pytest.param(lambda minute: (100 + 10 * min(minute, 20), 50), False, id="cache that fills"),
         pytest.param(lambda minute: (100 + 5 * minute * (minute % 4 == 0), 50), False, id="peaks"),
         pytest.param(lambda minute: (100 + minute * (minute % 4 != 0), 50), False, id="buffers that are released"),
         pytest.param(lambda minute: (100 + minute // 2 + 50 * (minute % 4 != 0), 50), True, id="leak below buffers"),
+        pytest.param(lambda minute: (100 + 2 * max(0, minute - 16), 50), True, id="leak that begins late"),
+        pytest.param(lambda minute: (100 + minute % 40, 50), True, id="leak that a fault frees once"),
     ],
 )
 def test_only_lasting_growth_counts(usage: Usage, expected: bool) -> None:
