@@ -18,7 +18,7 @@ def reuse_large_buffers() -> None:
 
     By default, glibc returns a freed buffer of a few MiB to the kernel, and the next one then causes a page fault for
     every 4 KiB. All threads share one arena, because the limit would otherwise apply to each of them, and
-    malloc_trim(3) shrinks only the first. This does nothing with other C libraries.
+    malloc_trim(3) does not shrink the end of other arenas. This does nothing with other C libraries.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:

@@ -499,7 +499,7 @@ class Filesystem:
     async def on_unlinked(self, unlinked: list[int]) -> None:
         """Record that this mount has removed the last name of these inodes."""
         for ino in unlinked:
-            # Replies in flight still need the entry, so it is only marked for `on_forgotten`.
+            # Replies in flight still need the entry, so leave it to `on_forgotten`, which checks the links.
             if (written := self._written.get(ino)) is not None:
                 self._written[ino] = replace(written, links=0)
         await self.charge_if_open(unlinked)

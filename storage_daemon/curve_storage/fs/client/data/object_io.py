@@ -383,8 +383,8 @@ class SliceStore:
     def evict_unwanted(self) -> None:
         """Free the downloaded blocks that `read_ahead` has not asked for since the previous call.
 
-        A sequential reader asks for its blocks again with every read. Without this call, other blocks would stay
-        although their slice has been compacted, or their prefetched file is never opened.
+        A sequential reader asks for its blocks again with every read. This frees the others, such as the blocks of
+        compacted slices and of prefetched files that are never opened.
         """
         for key in [key for key, task in self._blocks.items() if task.done() and key not in self._wanted]:
             self._evict(key)

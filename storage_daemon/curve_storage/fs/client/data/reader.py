@@ -112,7 +112,7 @@ class ContentReader:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         is_near = abs(offset - self._next) <= size
-        # A reader that pauses for longer loses its blocks, and would download all of them again with every read.
+        # A long pause frees the blocks. Without this check, a slow reader would download them again with every read.
         previous, self._read_at = self._read_at, self._metadata.clock.monotonic()
         is_sequential = is_near and self._read_at - previous < READ_AHEAD_IDLE_SECONDS
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
