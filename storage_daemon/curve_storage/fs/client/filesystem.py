@@ -490,14 +490,14 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Free what is remembered about an inode that the kernel may have dropped, together with its cached pages."""
+        """Handle FUSE_FORGET: drop the version of a file's cached pages and, if it is unlinked, its last inode."""
         self._cached_versions.pop(ino, None)
         # The last change of a linked file is kept, because a lookup in flight may still return an older inode.
         if (written := self._written.get(ino)) is not None and not written.links:
             del self._written[ino]
 
     async def on_unlinked(self, unlinked: list[int]) -> None:
-        """Record that this mount has removed the last name of these inodes."""
+        """Mark inodes whose last link this mount has removed as unlinked, and charge the open ones to the quota."""
         for ino in unlinked:
             # Replies in flight still need the entry, so leave it to `on_forgotten`, which checks the links.
             if (written := self._written.get(ino)) is not None:

@@ -56,7 +56,7 @@ class DirectoryStatistics:
         self._quota_dirs[inode.ino] = inode.quota_dir
 
     def on_forgotten(self, ino: int) -> None:
-        """Forget the quota directory of an inode that the kernel may have dropped."""
+        """Handle FUSE_FORGET: drop the record of which quota directory contains an inode."""
         self._quota_dirs.pop(ino, None)
 
     def find(self, ino: int) -> SessionStatistics | None:

@@ -38,7 +38,7 @@ _MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
 _MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
 """The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
 READ_AHEAD_IDLE_SECONDS: Final = 30.0
-"""Seconds for which a sequential reader can pause without losing the blocks that were read ahead."""
+"""Seconds for which a sequential reader can pause before its read-ahead may be freed from memory."""
 MAX_PREFETCH_BUDGET: Final = 12 * MiB
 """The most bytes of small files that are prefetched before any of them is read."""
 _BUDGET_PER_USED_BYTE: Final = 1.5
