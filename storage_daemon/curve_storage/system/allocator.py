@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 
 from curve_storage.system import buffers
 from curve_storage.units import MiB
@@ -11,6 +12,7 @@ from curve_storage.units import MiB
 # The parameters of mallopt(3).
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _RELEASE_SECONDS = 60.0
+_libc = ctypes.CDLL(None)
 
 
 def reuse_large_buffers() -> None:
@@ -20,7 +22,7 @@ def reuse_large_buffers() -> None:
     every 4 KiB. All threads share one arena, because the limit would otherwise apply to each of them, and
     malloc_trim(3) does not shrink the end of other arenas. This does nothing with other C libraries.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(_libc, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, 8 * MiB)
@@ -28,13 +30,16 @@ def reuse_large_buffers() -> None:
 
 
 def release_free_memory_regularly(interval: float = _RELEASE_SECONDS) -> None:
-    """Return pooled buffers and free heap pages to the kernel, now and every `interval` seconds of the event loop.
+    """Collect garbage and return unused memory to the kernel, now and every `interval` seconds of the event loop.
 
-    On its own, glibc only shrinks the heap from its end, so one small object can hold on to the memory of the busiest
-    moment. With other C libraries, only the pooled buffers are returned.
+    On its own, Python collects garbage only after the number of objects has risen, which can take hours. And glibc only
+    shrinks the heap from its end, so one small object can hold on to the memory of the busiest moment. With other C
+    libraries, free pages within the heap are not returned.
     """
+    # This comes first because the traceback of a failed request is a reference cycle that can hold its buffers.
+    gc.collect()
     buffers.clear_pools()
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    malloc_trim = getattr(_libc, "malloc_trim", None)
     if malloc_trim is not None:
         malloc_trim(ctypes.c_size_t(0))
     asyncio.get_running_loop().call_later(interval, release_free_memory_regularly, interval)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import platform
 import subprocess
 import sys
+import weakref
 
 import pytest
+
+from curve_storage.system import allocator
 
 BURST = """
 import asyncio, re, threading
@@ -45,3 +50,24 @@ def test_buffers_that_threads_have_freed_between_live_objects_are_released() -> 
     done = subprocess.run([sys.executable, "-c", BURST], capture_output=True, text=True, timeout=60, check=True)
     held, left = map(int, done.stdout.split())
     assert left < 8 < held
+
+
+def test_regular_release_frees_a_reference_cycle_without_an_automatic_collection() -> None:
+    class FailedRequest:
+        def __init__(self) -> None:
+            self.cycle = self
+
+    async def is_freed() -> bool:
+        request = FailedRequest()
+        reference = weakref.ref(request)
+        # The request survives the first release, as one in flight does, and so reaches the oldest generation.
+        allocator.release_free_memory_regularly(0.01)
+        del request
+        await asyncio.sleep(0.02)
+        return reference() is None
+
+    gc.disable()
+    try:
+        assert asyncio.run(is_freed())
+    finally:
+        gc.enable()

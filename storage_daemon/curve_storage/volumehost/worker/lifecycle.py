@@ -36,6 +36,7 @@ from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.system import allocator
+from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
@@ -198,8 +199,7 @@ class Worker(ABC):
         try:
             await self._open()
             self._stall_reason = None
-            gc.collect()
-            gc.freeze()
+            limit_pauses()
             # Requests create hardly any reference cycles, but each collection visits the cached metadata.
             gc.set_threshold(20_000)
             allocator.release_free_memory_regularly()
