@@ -52,7 +52,7 @@ class BackupClient:
 
     Attributes:
         rpc: The stub of the `Backups` service. Its calls follow a failover for `deadline` seconds and raise only
-            CurveErrors. They raise Unavailable at once if no instance is running.
+            CurveErrors. They raise Unavailable at once if no instance is registered in etcd.
         replications: The stub of the `Replications` service, whose calls behave in the same way.
     """
 
@@ -127,8 +127,8 @@ class _LocatingChannel:
         reply = await self._mds.backup_locator.Locate(mds_pb2.Empty(), timeout=timeout)
         if not reply.addresses:
             raise Unavailable(
-                "the snapshotclone service, which makes backups and full copies, is not running",
-                todo="On Kubernetes, see the condition SnapShotCloneReady of the CurveCluster. Elsewhere, start "
-                "curve-snapshotclone",
+                "the snapshotclone service, which makes backups and full copies, is not running or cannot reach etcd",
+                todo="Try again. If the error persists on Kubernetes, see the condition SnapShotCloneReady of the "
+                "CurveCluster. Elsewhere, start curve-snapshotclone",
             )
         return str(reply.addresses[0])
