@@ -286,7 +286,7 @@ def preallocated_writes_are_charged(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Removing an open file frees its quota", FILES, "quotas")
 def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Filesystem, "charge_if_open", _nothing)
+    patch.setattr(Filesystem, "_charge_if_open", _nothing)
 
 
 @mutation("A lease is granted more space and inodes than the quota has left", FILES, "quotas")

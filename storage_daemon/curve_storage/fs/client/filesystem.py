@@ -490,22 +490,22 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop the version of a file's cached pages and, if it is unlinked, its last inode."""
+        """Handle FUSE_FORGET: drop a file's page cache version and, if the file is unlinked, its cached attributes."""
         self._cached_versions.pop(ino, None)
         # The last change of a linked file is kept, because a lookup in flight may still return an older inode.
         if (written := self._written.get(ino)) is not None and not written.links:
             del self._written[ino]
 
     async def on_unlinked(self, unlinked: list[int]) -> None:
-        """Mark inodes whose last link this mount has removed as unlinked, and charge the open ones to the quota."""
+        """Record locally that these inodes have no links left, and charge those that are open to the quota."""
         for ino in unlinked:
             # Replies in flight still need the entry, so leave it to `on_forgotten`, which checks the links.
             if (written := self._written.get(ino)) is not None:
                 self._written[ino] = replace(written, links=0)
-        await self.charge_if_open(unlinked)
+        await self._charge_if_open(unlinked)
 
-    async def charge_if_open(self, unlinked: list[int]) -> None:
-        """Make the files that have just lost their last name count towards the quota if this mount has them open."""
+    async def _charge_if_open(self, unlinked: list[int]) -> None:
+        """Make the files that have just lost their last link count towards the quota if this mount has them open."""
         for ino in unlinked:
             if ino in self.handles.by_inode:
                 await self.metadata.execute(ino, OpenUnlinked(ino))
