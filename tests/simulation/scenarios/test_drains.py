@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+
 import msgspec
 import pytest
 
@@ -53,6 +56,30 @@ def test_drain_of_the_only_replica_completes_when_the_target_misses_the_final_me
         new.start()
         assert script.goes_on()
         assert script.members() == {2}
+
+
+def test_tables_of_a_removed_replica_are_freed_without_the_garbage_collector() -> None:
+    """A chunkserver excludes its replicas from garbage collection, so a reference cycle would keep them forever."""
+
+    class Marker:
+        pass
+
+    with scripted(1, copysets=3, replicas=1) as script:
+        added(script)
+        copysets, markers = script.machine(1).server.copysets.by_group, weakref.WeakSet[Marker]()
+        for group in copysets:
+            # Compiled classes cannot be referenced weakly.
+            copysets[group].payloads.marker = Marker()
+            markers.add(copysets[group].payloads.marker)
+        assert len(markers) > 1
+        gc.freeze()
+        try:
+            drain(script, 1)
+            assert script.within(300, lambda: not copysets)
+            # The scrubber refers to the last replica that it checked.
+            assert script.within(120, lambda: len(markers) <= 1)
+        finally:
+            gc.unfreeze()
 
 
 def test_chunkserver_receiving_a_replica_is_not_retired() -> None:

@@ -201,13 +201,22 @@ class ExternalPayloads:
         """Forget all chunk ranges reserved for log entries, when the replica loads a checkpoint or a Raft snapshot."""
         self.placed, self._discarded, self.awaits_checkpoint = {}, {}, False
 
+    def on_removed(self) -> None:
+        """Drop the reference to the removed replica, so that reference counting frees its tables.
+
+        The garbage collector may never examine the replica again (see `system.collector_pauses`).
+        """
+        del self._replica
+
     # ---- Sending
 
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
         meta, expected = commands.parse_chunk_meta(entry.header), reference_of(entry)
-        path, loop = self._replica.chunks.path / chunk_file_name(meta.chunk), asyncio.get_running_loop()
+        # The replica can be removed during the read.
+        replica = self._replica
+        path, loop = replica.chunks.path / chunk_file_name(meta.chunk), asyncio.get_running_loop()
         data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
-        if wrong and await self._replica.try_repair(entry.index, meta.chunk, wrong):
+        if wrong and await replica.try_repair(entry.index, meta.chunk, wrong):
             data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if not wrong:
             return entry.header, data, 0

@@ -40,6 +40,7 @@ class ChunkReplicas:
         """Close a replica and move its directory away, after any running checkpoint has finished."""
         async with machine.checkpoint_lock:
             machine.chunks.remove()
+            machine.payloads.on_removed()
             self._context.with_deferred_writes.discard(machine)
             move_directory()
 
