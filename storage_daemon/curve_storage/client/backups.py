@@ -128,7 +128,7 @@ class _LocatingChannel:
         if not reply.addresses:
             raise Unavailable(
                 "the snapshotclone service, which makes backups and full copies, is not running or cannot reach etcd",
-                todo="Try again. If the error persists on Kubernetes, see the condition SnapShotCloneReady of the "
-                "CurveCluster. Elsewhere, start curve-snapshotclone",
+                todo="Try again. On Kubernetes, see the condition SnapShotCloneReady of the CurveCluster. Elsewhere, "
+                "start curve-snapshotclone or read its log",
             )
         return str(reply.addresses[0])
