@@ -14,6 +14,7 @@ import uvloop
 
 from curve_storage.errors import ConfigError, CurveError
 from curve_storage.system import allocator
+from curve_storage.system.collector_pauses import limit_pauses
 
 
 def run_daemon(program: str, description: str, serve: Callable[[Path, asyncio.Event], Awaitable[None]]) -> None:
@@ -30,6 +31,7 @@ def run_daemon(program: str, description: str, serve: Callable[[Path, asyncio.Ev
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        limit_pauses()
         allocator.release_free_memory_regularly()
         await serve(path, stop)
 

@@ -12,7 +12,6 @@ from curve_storage.errors import CurveError
 from curve_storage.programs import launcher
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
-from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs
 
@@ -29,7 +28,6 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
     if config.encryption_keys is not None:
         disable_core_dumps()
     daemon = SnapshotCloneDaemon(config, SystemClock())
-    limit_pauses()
     running = asyncio.create_task(daemon.run())
     stopping = asyncio.create_task(stop.wait())
     stopping.add_done_callback(lambda _: running.cancel())

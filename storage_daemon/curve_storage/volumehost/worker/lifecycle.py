@@ -200,7 +200,7 @@ class Worker(ABC):
             await self._open()
             self._stall_reason = None
             limit_pauses()
-            # Requests create hardly any reference cycles, but each collection visits the cached metadata.
+            # Successful requests create hardly any reference cycles, but each collection visits the cached metadata.
             gc.set_threshold(20_000)
             allocator.release_free_memory_regularly()
             if self._arguments.standby:
