@@ -32,10 +32,11 @@ def reuse_large_buffers() -> None:
 def release_free_memory_regularly(interval: float = _RELEASE_SECONDS) -> None:
     """Collect garbage and return unused memory to the kernel, now and every `interval` seconds of the event loop.
 
-    On its own, Python collects garbage only after the number of objects has risen, which can take hours. And glibc only
-    shrinks the heap from its end, so one small object can hold on to the memory of the busiest moment. With other C
-    libraries, free pages within the heap are not returned. A collection blocks the event loop, so call
-    `collector_pauses.limit_pauses` first.
+    On its own, Python collects garbage only when the number of new objects exceeds a threshold, which can take hours.
+    glibc only shrinks the heap from its end, so one small object can hold on to the memory of the busiest moment. With
+    other C libraries, free pages within the heap are not returned.
+
+    A collection blocks the event loop, so call `collector_pauses.limit_pauses` first.
     """
     # This comes first because the traceback of a failed request is a reference cycle that can hold its buffers.
     gc.collect()

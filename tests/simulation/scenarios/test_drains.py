@@ -68,7 +68,7 @@ def test_tables_of_a_removed_replica_are_freed_without_the_garbage_collector() -
         added(script)
         copysets, markers = script.machine(1).server.copysets.by_group, weakref.WeakSet[Marker]()
         for group in copysets:
-            # Compiled classes cannot be referenced weakly.
+            # A compiled `Copyset` cannot be referenced weakly, so watch an object that it keeps alive.
             copysets[group].payloads.marker = Marker()
             markers.add(copysets[group].payloads.marker)
         assert len(markers) > 1

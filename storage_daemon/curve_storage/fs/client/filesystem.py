@@ -490,7 +490,7 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop a file's page cache version and, if the file is unlinked, its cached attributes."""
+        """Handle FUSE_FORGET: drop a file's page cache version and, if it is unlinked, its last recorded change."""
         self._cached_versions.pop(ino, None)
         # The last change of a linked file is kept, because a lookup in flight may still return an older inode.
         if (written := self._written.get(ino)) is not None and not written.links:

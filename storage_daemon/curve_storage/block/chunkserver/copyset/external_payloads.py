@@ -204,7 +204,8 @@ class ExternalPayloads:
     def on_removed(self) -> None:
         """Drop the reference to the removed replica, so that reference counting frees its tables.
 
-        The garbage collector may never examine the replica again (see `system.collector_pauses`).
+        The garbage collector may never examine the replica again (see `system.collector_pauses`). Call this once, after
+        the Raft group has stopped and the last checkpoint has ended. A `load` in progress can still finish.
         """
         del self._replica
 
