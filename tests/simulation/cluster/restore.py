@@ -10,6 +10,8 @@ import asyncio
 import random
 from typing import Any
 
+from msgspec.structs import replace
+
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
@@ -32,6 +34,20 @@ from tests.simulation.runtime.loop import RUNNING
 def records(state: tuple[Any, ...]) -> dict[str, bytes]:
     """Return the MDS records in a result of `Etcd.backup`."""
     return {key.decode(): pair.value for key, pair in state[1].items() if key.startswith(PREFIX.encode())}
+
+
+def _is_same_volume(lost: EntryRecord, restored: EntryRecord | None) -> bool:
+    """Return whether a volume was restored as it was, apart from the progress of a key rotation.
+
+    A restore marks a rotation as unfinished if any copyset has an old key record, even one left by a failed allocation.
+    It may undo an unfinished rotation, but not a finished one, whose old master key may have been removed.
+    """
+    if restored is None or lost.data_key is None or restored.data_key is None:
+        return restored == lost
+    if restored.key_version < lost.key_version and not lost.data_key.previous:
+        return False
+    # The reads that follow the restore verify the data key itself.
+    return replace(restored, data_key=lost.data_key, key_version=lost.key_version) == lost
 
 
 class Restore:
@@ -119,6 +135,7 @@ class Restore:
         now = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
         counters = {each.name: each.reserved for each in now if isinstance(each, CounterRecord)}
         places = {(each.volume, each.index): each.first_chunk for each in now if isinstance(each, SegmentRecord)}
+        entries = {each.id: each for each in now if isinstance(each, EntryRecord)}
         for each in lost:
             if (
                 isinstance(each, CounterRecord)
@@ -134,8 +151,8 @@ class Restore:
                 and places.get((late, each.index)) != each.first_chunk
             ):
                 world.fail(f"segment {each.index} of a volume that the backup lacks was not found")
-            if isinstance(each, EntryRecord) and each.id == late and each not in now:
-                world.fail("a volume that the backup lacks did not come back as it was")
+            if isinstance(each, EntryRecord) and each.id == late and not _is_same_volume(each, entries.get(late)):
+                world.fail(f"a volume that the backup lacks was {each}, and came back as {entries.get(late)}")
         if loud := [each.message for each in state.findings if "LACK" in each.message]:
             world.fail(f"the restore has lost data: {loud[0]}")
 
