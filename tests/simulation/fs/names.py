@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from errno import EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTALE
+from itertools import combinations
 from typing import Any, NamedTuple
 
 from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -27,6 +28,8 @@ _GONE = frozenset({ENOENT, ESTALE})
 _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
 _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 """The maximum numbers of states that a short search and a long search visit."""
+_MAX_FLIPS, _MAX_RELATED = 4, 10
+"""How many assumptions about lost changes a guess may flip together, and among how many changes it chooses them."""
 
 
 class Outcome(NamedTuple):
@@ -206,12 +209,27 @@ class Names:
         raise LinearizabilityError(f"{what} explains {call}; the model has {search.state}", call.line)
 
     def _guess_again(self, search: _Search) -> _Search:
-        """Return the search that gets furthest, among this one and those that flip the assumption about one change."""
+        """Return the search that gets furthest, among this one and those that flip the assumption about some changes.
+
+        Single changes are tried first. A result can also depend on several lost changes, as a listing does. They are
+        then looked for among the latest changes of the inodes that the unexplained call names.
+        """
+        assert search.stuck is not None
+        uncertain = [
+            step for step in search.steps if step.losses and step.changes and step.call.begun < search.stuck_at
+        ]
+        inodes = _inodes(search.stuck.call)
+        related = [step for step in uncertain if inodes & _inodes(step.call)][-_MAX_RELATED:]
         best = search
-        for step in search.steps:
-            if step.losses and step.changes and step.call.begun < search.stuck_at and best.stuck is not None:
-                guess = [each._replace(doubted=not each.doubted) if each is step else each for each in search.steps]
+        for size in range(1, _MAX_FLIPS + 1):
+            for flipped in combinations(uncertain if size == 1 else related, size):
+                calls = {step.call for step in flipped}
+                guess = [each._replace(doubted=each.doubted != (each.call in calls)) for each in search.steps]
                 best = max(best, self._search(guess, _SHORT_SEARCH), key=lambda each: each.stuck_at)
+                if best.stuck is None:
+                    return best
+            if best is not search:
+                break
         return best
 
     def _search(self, steps: list[_Step], limit: int) -> _Search:
@@ -330,3 +348,12 @@ def _due(steps: list[_Step], done: int) -> list[int]:
             due.append(number)
             end = min(end, steps[number].until)
     return due
+
+
+def _inodes(call: Call) -> set[int]:
+    """Return the tags of the inodes that a call names or, for a listing or lookup, returns."""
+    named = {"make": (0, 2), "link": (0, 1), "rename": (0, 2)}.get(call.kind, (0,))
+    inodes = {call.arguments[position] for position in named}
+    if call.succeeded and call.kind in ("lookup", "list"):
+        inodes.update(call.result.values() if call.kind == "list" else (call.result,))
+    return inodes
