@@ -44,9 +44,11 @@ def _is_same_volume(lost: EntryRecord, restored: EntryRecord | None) -> bool:
     """
     if restored is None or lost.data_key is None or restored.data_key is None:
         return restored == lost
+    if restored.key_version == lost.key_version:
+        return replace(restored, data_key=replace(restored.data_key, previous=lost.data_key.previous)) == lost
     if restored.key_version < lost.key_version and not lost.data_key.previous:
         return False
-    # The reads that follow the restore verify the data key itself.
+    # Another master key wraps the data key, so only the reads that follow the restore can verify it.
     return replace(restored, data_key=lost.data_key, key_version=lost.key_version) == lost
 
 
