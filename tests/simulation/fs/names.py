@@ -28,8 +28,10 @@ _GONE = frozenset({ENOENT, ESTALE})
 _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
 _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 """The maximum numbers of states that a short search and a long search visit."""
-_MAX_FLIPS, _MAX_RELATED = 4, 10
-"""How many assumptions about lost changes a guess may flip together, and among how many changes it chooses them."""
+_MAX_FLIPS = 4
+"""The maximum number of calls that one retry of the search newly assumes to be lost or not lost."""
+_MAX_RELATED = 10
+"""The number of recent related calls from which a retry chooses those calls."""
 
 
 class Outcome(NamedTuple):
@@ -289,10 +291,9 @@ class Names:
         makers = {call.arguments[2]: call for call in self.calls if call.kind == "make"}
         arrived: dict[int, int] = {}
         for call in self.calls:
-            if call.succeeded and call.kind in ("lookup", "make", "list"):
-                for node in call.result.values() if call.kind == "list" else (call.result,):
-                    if (maker := makers.get(node)) is not None and maker.mount != call.mount:
-                        arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
+            for node in _returned_inodes(call):
+                if (maker := makers.get(node)) is not None and maker.mount != call.mount:
+                    arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
         return arrived
 
     def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
@@ -350,10 +351,14 @@ def _due(steps: list[_Step], done: int) -> list[int]:
     return due
 
 
+def _returned_inodes(call: Call) -> set[int]:
+    """Return the inodes in the result of a successful lookup, creation or listing."""
+    if not call.succeeded or call.kind not in ("lookup", "make", "list"):
+        return set()
+    return set(call.result.values()) if call.kind == "list" else {call.result}
+
+
 def _inodes(call: Call) -> set[int]:
-    """Return the tags of the inodes that a call names or, for a listing or lookup, returns."""
+    """Return the inodes in a call's arguments and in its result."""
     named = {"make": (0, 2), "link": (0, 1), "rename": (0, 2)}.get(call.kind, (0,))
-    inodes = {call.arguments[position] for position in named}
-    if call.succeeded and call.kind in ("lookup", "list"):
-        inodes.update(call.result.values() if call.kind == "list" else (call.result,))
-    return inodes
+    return {call.arguments[position] for position in named} | _returned_inodes(call)

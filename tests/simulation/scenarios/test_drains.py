@@ -59,7 +59,10 @@ def test_drain_of_the_only_replica_completes_when_the_target_misses_the_final_me
 
 
 def test_tables_of_a_removed_replica_are_freed_without_the_garbage_collector() -> None:
-    """A chunkserver excludes its replicas from garbage collection, so a reference cycle would keep them forever."""
+    """Test that reference counting alone frees a removed replica.
+
+    A chunkserver excludes its replicas from garbage collection, so a reference cycle would keep them forever.
+    """
 
     class Marker:
         pass

@@ -490,9 +490,9 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop a file's page cache version and, if it is unlinked, its last recorded change."""
+        """Handle FUSE_FORGET: free what this mount remembers about an inode."""
         self._cached_versions.pop(ino, None)
-        # The last change of a linked file is kept, because a lookup in flight may still return an older inode.
+        # Keep the last written attributes of a linked file, because a lookup in flight may still return older ones.
         if (written := self._written.get(ino)) is not None and not written.links:
             del self._written[ino]
 
@@ -505,7 +505,7 @@ class Filesystem:
         await self._charge_if_open(unlinked)
 
     async def _charge_if_open(self, unlinked: list[int]) -> None:
-        """Make the files that have just lost their last link count towards the quota if this mount has them open."""
+        """Charge unlinked files to the quota while this mount has them open."""
         for ino in unlinked:
             if ino in self.handles.by_inode:
                 await self.metadata.execute(ino, OpenUnlinked(ino))
