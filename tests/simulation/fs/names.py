@@ -318,7 +318,8 @@ class Names:
                 (worse if step.doubted else ways).append((then, after, lost, late))
             if step.open or after == state:
                 worse.append((then, state, lost, late))
-            for loss in begun[:1] or step.losses:
+            # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
+            for loss in unsent[:1] or step.losses:
                 if loss.end != NEVER or not step.promised:
                     held = late if loss.end == NEVER else (*late, (loss, number))
                     (ways if unsent or step.doubted else worse).append((then, state, lost | {loss}, held))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import random
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.cluster.parameters import FIXED_SEEDS
 from tests.simulation.fs import simulation
 from tests.simulation.fs.contents import Change, Observation, SharedFile
-from tests.simulation.fs.history import NEVER, Call, FileHistory, Silence
+from tests.simulation.fs.history import LEASE, NEVER, Call, FileHistory, Silence
 from tests.simulation.fs.names import Names
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.world import FilesWorld
@@ -225,6 +226,23 @@ def test_checker_rejects_loss_of_changes_that_another_mount_observed() -> None:
     story.lose(1)
     story.call(2, "lookup", TOP, b"a", error=errno.ENOENT)
     with pytest.raises(LinearizabilityError):
+        story.names.check()
+
+
+@pytest.mark.parametrize("second_outage", [False, True])
+def test_checker_lets_a_second_outage_delay_a_change_that_waited_for_the_first(second_outage: bool) -> None:
+    story = Story()
+    history, start = story.history, story.history.now()
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    story.names.calls.append(waiting := history.begin(1, "make", TOP, b"b", 3, False))
+    history.silences.append(Silence(1, start, history.now(), LEASE))
+    history.end(waiting, 3)
+    start = history.now()
+    story.call(2, "list", TOP, result={})
+    if second_outage:
+        history.silences.append(Silence(1, start, history.now(), LEASE))
+    story.call(2, "list", TOP, result={b"b": 3})
+    with nullcontext() if second_outage else pytest.raises(LinearizabilityError):
         story.names.check()
 
 
