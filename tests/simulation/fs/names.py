@@ -1,9 +1,10 @@
 """Check that operations on names, links, modes and write-once files are linearizable.
 
 The checker searches for an order of all calls that respects real time and in which a model returns each recorded
-result. Inodes are identified by their tags. If a mount was lost or had a long outage, its changes after some point may
-be missing unless an fsync covered them, and its later results are not checked. If the mount returns, those changes may
-take effect then, in order; they must if an fsync of their directory succeeds.
+result. Inodes are identified by their tags. If a mount was lost or had a long outage, a change may be missing unless an
+fsync covered it. The changes that the mount began after that one returned are then missing too, and its later results
+are not checked. If the mount returns, the missing changes may take effect then, in order; they must if an fsync of
+their directory succeeds.
 """
 
 from __future__ import annotations
@@ -176,11 +177,12 @@ class _Search(NamedTuple):
         return NEVER if self.stuck is None else self.stuck.until
 
 
-_Place = tuple[int, State, frozenset[Silence], tuple[tuple[Silence, int], ...]]
+_Place = tuple[int, State, dict[Silence, float], tuple[tuple[Silence, int], ...]]
 """A state of the search.
 
-It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, and the
-steps that those outages have delayed and that may still take effect.
+It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, each
+with the moment at which its first lost change returned, and the steps that those outages have delayed and that may
+still take effect.
 """
 
 
@@ -237,7 +239,7 @@ class Names:
     def _search(self, steps: list[_Step], limit: int) -> _Search:
         everything, seen = (1 << len(steps)) - 1, set()
         furthest: tuple[int, State] = (-1, {})
-        stack: list[Iterator[_Place]] = [iter([(0, {}, frozenset(), ())])]
+        stack: list[Iterator[_Place]] = [iter([(0, {}, {}, ())])]
         while stack and len(seen) < limit:
             if (place := next(stack[-1], None)) is None:
                 stack.pop()
@@ -245,10 +247,13 @@ class Names:
             done, state, lost, late = place
             if done == everything and not any(steps[number].promised for _, number in late):
                 return _Search(steps, None, state, losses=len(lost))
-            if (key := (done, hash(frozenset(state.items())), lost, late)) in seen:
+            due = _due(steps, done)
+            # Moments before the first remaining call are equivalent. Telling them apart would multiply the states.
+            earliest = steps[due[0]].call.begun if due else NEVER
+            outages = frozenset((loss, max(since, earliest)) for loss, since in lost.items())
+            if (key := (done, hash(frozenset(state.items())), outages, late)) in seen:
                 continue
             seen.add(key)
-            due = _due(steps, done)
             first = min(due or [number for _, number in late], key=lambda number: steps[number].until)
             if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
                 furthest = first, state
@@ -308,7 +313,8 @@ class Names:
             step, then = steps[number], done | 1 << number
             call, begun = step.call, [loss for loss in step.losses if loss in lost]
             change = step.changes
-            unsent = [loss for loss in begun if call.done < loss.end]
+            # A call that overlaps the lost change may have been sent before it.
+            unsent = [loss for loss in begun if lost[loss] < call.begun and call.done < loss.end]
             after = None if unsent else self._after(step, state)
             if not change and (begun or after is not None):
                 return iter([(then, state, lost, late)])
@@ -322,7 +328,8 @@ class Names:
             for loss in unsent[:1] or step.losses:
                 if loss.end != NEVER or not step.promised:
                     held = late if loss.end == NEVER else (*late, (loss, number))
-                    (ways if unsent or step.doubted else worse).append((then, state, lost | {loss}, held))
+                    now_lost = lost | {loss: min(lost.get(loss, NEVER), call.done)}
+                    (ways if unsent or step.doubted else worse).append((then, state, now_lost, held))
         end = min((steps[number].until for number in due), default=NEVER)
         for loss, number in {loss: number for loss, number in reversed(late)}.items():
             if loss.end <= end and (after := self._after(steps[number], state)) is not None:

@@ -229,6 +229,22 @@ def test_checker_rejects_loss_of_changes_that_another_mount_observed() -> None:
         story.names.check()
 
 
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_checker_lets_a_change_outlive_a_lost_one_only_if_they_overlap(overlaps: bool) -> None:
+    story = Story()
+    history = story.history
+    early = history.begin(1, "make", TOP, b"b", 3, False)
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    story.names.calls.append(surviving := early if overlaps else history.begin(1, "make", TOP, b"b", 3, False))
+    story.call(2, "list", TOP, result={})
+    history.end(surviving, 3)
+    story.lose(1)
+    story.call(2, "stat", 3, result=(1, 0))
+    story.call(2, "lookup", TOP, b"a", error=errno.ENOENT)
+    with nullcontext() if overlaps else pytest.raises(LinearizabilityError):
+        story.names.check()
+
+
 @pytest.mark.parametrize("second_outage", [False, True])
 def test_checker_lets_a_second_outage_delay_a_change_that_waited_for_the_first(second_outage: bool) -> None:
     story = Story()
