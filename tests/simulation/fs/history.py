@@ -125,13 +125,17 @@ class FileHistory:
         )
         return [each for each in self.silent(call.mount) if call.begun < each.end <= synced]
 
-    def promised(self, call: Call, tag: int) -> bool:
-        """Return whether a later fsync of this inode confirmed the call's effect. A loss is reported only once."""
+    def confirmed_at(self, call: Call, tag: int) -> float:
+        """Return the moment at which an fsync of this inode confirmed the call's effect, or NEVER.
+
+        Only the first fsync after the call counts, because a loss is reported only once.
+        """
         syncs = [each for each in self.syncs if each.mount == call.mount and each.arguments == (tag,)]
         first = next((each for each in syncs if each.begun > call.done), None)
-        return first is not None and all(
-            each.succeeded for each in syncs if each.done > call.begun and each.begun < first.done
-        )
+        if first is None:
+            return NEVER
+        reporting = [each for each in syncs if each.done > call.begun and each.begun < first.done]
+        return first.done if all(each.succeeded for each in reporting) else NEVER
 
     def excused(self, call: Call) -> bool:
         """Return whether an outage explains the failure: the mount may have lost a lock, lease or unlinked file."""

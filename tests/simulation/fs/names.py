@@ -3,7 +3,7 @@
 The checker searches for an order of all calls that respects real time and in which a model returns each recorded
 result. Inodes are identified by their tags. If a mount was lost or had a long outage, a change may be missing unless an
 fsync covered it. The changes that the mount began after that one returned are then missing too, and its later results
-are not checked. If the mount returns, the missing changes may take effect then, in order; they must if an fsync of
+are not checked. If the mount returns, the missing changes may take effect then, in order; they must before an fsync of
 their directory succeeds.
 """
 
@@ -147,7 +147,7 @@ class _Step(NamedTuple):
     Attributes:
         until: The moment by which the call took effect, if it did.
         open: Whether it is unknown if the call took effect.
-        promised: Whether its effect may be delayed but not lost.
+        confirmed_at: The moment at which an fsync of its directory confirmed it, or NEVER. It cannot be delayed longer.
         doubted: Whether the search first assumes that it was lost.
     """
 
@@ -155,7 +155,7 @@ class _Step(NamedTuple):
     until: float
     open: bool
     losses: list[Silence]
-    promised: bool
+    confirmed_at: float
     doubted: bool
 
     @property
@@ -181,8 +181,8 @@ _Place = tuple[int, State, dict[Silence, float], tuple[tuple[Silence, int], ...]
 """A state of the search.
 
 It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, each
-with the moment at which its first lost change returned, and the steps that those outages have delayed and that may
-still take effect.
+with the moment at which the mount first returned or showed such a change, and the steps that those outages have delayed
+and that may still take effect.
 """
 
 
@@ -245,7 +245,7 @@ class Names:
                 stack.pop()
                 continue
             done, state, lost, late = place
-            if done == everything and not any(steps[number].promised for _, number in late):
+            if done == everything and all(steps[number].confirmed_at == NEVER for _, number in late):
                 return _Search(steps, None, state, losses=len(lost))
             due = _due(steps, done)
             # Moments before the first remaining call are equivalent. Telling them apart would multiply the states.
@@ -275,7 +275,8 @@ class Names:
             until = call.done
             if unknown:
                 until = max(call.begun, history.lost.get(call.mount, 0), history.last_heard.get(call.mount, 0)) + 0.5
-            promised = call.kind in ("make", "remove", "rename") and history.promised(call, call.arguments[0])
+            in_directory = call.kind in ("make", "remove", "rename")
+            confirmed_at = history.confirmed_at(call, call.arguments[0]) if in_directory else NEVER
             losses = history.losses(call)
             if call.done < arrived.get(call.mount, 0):
                 losses = [loss for loss in losses if loss.end != NEVER]
@@ -284,7 +285,7 @@ class Names:
                 losses = [loss for loss in losses if call.time < loss.time + LEASE or call.done > loss.end]
             unmet = call.kind == "make" and call.result == call.arguments[2] and call.begun > arrived.get(call.mount, 0)
             doubted = unmet and any(loss.end == NEVER for loss in losses)
-            steps.append(_Step(call, until, unknown, losses, promised, doubted))
+            steps.append(_Step(call, until, unknown, losses, confirmed_at, doubted))
         return steps
 
     def _arrived(self) -> dict[int, int]:
@@ -309,24 +310,28 @@ class Names:
         done, state, lost, late = place
         ways: list[_Place] = []
         worse: list[_Place] = []
+        deadline = min((steps[number].confirmed_at for _, number in late), default=NEVER)
         for number in sorted(due, key=lambda number: steps[number].until):
             step, then = steps[number], done | 1 << number
             call, begun = step.call, [loss for loss in step.losses if loss in lost]
-            change = step.changes
+            if call.begun > deadline:
+                continue
+            after = self._after(step, state)
+            if not step.changes:
+                if after is not None or any(lost[loss] < call.done for loss in begun):
+                    return iter([(then, state, lost, late)])
+                # The mount may have shown a lost change that had not returned. What it begins next follows that change.
+                worse += [(then, state, lost | {loss: call.done}, late) for loss in begun]
+                continue
             # A call that overlaps the lost change may have been sent before it.
             unsent = [loss for loss in begun if lost[loss] < call.begun and call.done < loss.end]
-            after = None if unsent else self._after(step, state)
-            if not change and (begun or after is not None):
-                return iter([(then, state, lost, late)])
-            if not change:
-                continue
-            if after is not None:
+            if after is not None and not unsent:
                 (worse if step.doubted else ways).append((then, after, lost, late))
             if step.open or after == state:
                 worse.append((then, state, lost, late))
             # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
             for loss in unsent[:1] or step.losses:
-                if loss.end != NEVER or not step.promised:
+                if loss.end != NEVER or step.confirmed_at == NEVER:
                     held = late if loss.end == NEVER else (*late, (loss, number))
                     now_lost = lost | {loss: min(lost.get(loss, NEVER), call.done)}
                     (ways if unsent or step.doubted else worse).append((then, state, now_lost, held))

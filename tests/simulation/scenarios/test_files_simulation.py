@@ -245,6 +245,45 @@ def test_checker_lets_a_change_outlive_a_lost_one_only_if_they_overlap(overlaps:
         story.names.check()
 
 
+def test_checker_rejects_a_change_that_outlives_a_lost_one_that_its_mount_had_shown() -> None:
+    story = Story()
+    story.call(2, "make", TOP, b"b", 3, False, result=3)
+    story.names.calls.append(story.history.begin(1, "make", TOP, b"a", 2, False))
+    story.call(1, "lookup", TOP, b"a", result=2)
+    story.call(1, "chmod", 3, 0o700)
+    story.lose(1)
+    story.call(2, "list", TOP, result={b"b": 3})
+    story.call(2, "stat", 3, result=(1, 0o700))
+    with pytest.raises(LinearizabilityError):
+        story.names.check()
+
+
+@pytest.mark.parametrize("synced", [False, True])
+def test_checker_lets_an_outage_delay_a_change_only_until_its_directory_is_synced(synced: bool) -> None:
+    story = Story()
+    start = story.history.now()
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    story.history.silences.append(Silence(1, start, story.history.now(), LEASE))
+    if synced:
+        story.call(1, "sync", TOP)
+    story.call(2, "list", TOP, result={})
+    with pytest.raises(LinearizabilityError) if synced else nullcontext():
+        story.names.check()
+
+
+def test_checker_does_not_delay_a_call_that_changed_nothing() -> None:
+    story = Story()
+    story.call(2, "make", TOP, b"b", 3, False, result=3)
+    start = story.history.now()
+    story.call(1, "chmod", 3, 0o700)
+    story.call(1, "make", TOP, b"b", 2, True, result=3)
+    story.history.silences.append(Silence(1, start, story.history.now(), LEASE))
+    story.call(1, "sync", TOP)
+    story.call(2, "remove", TOP, b"b", False)
+    story.call(2, "stat", 3, result=(0, 0))
+    story.names.check()
+
+
 @pytest.mark.parametrize("second_outage", [False, True])
 def test_checker_lets_a_second_outage_delay_a_change_that_waited_for_the_first(second_outage: bool) -> None:
     story = Story()
