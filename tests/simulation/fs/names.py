@@ -149,6 +149,7 @@ class _Step(NamedTuple):
         open: Whether it is unknown if the call took effect.
         confirmed_at: The moment at which an fsync of its directory confirmed it, or NEVER. It cannot be delayed longer.
         doubted: Whether the search first assumes that it was lost.
+        may_start_loss: Whether the search may assume, even without doubt, that an outage's losses start with it.
     """
 
     call: Call
@@ -157,6 +158,7 @@ class _Step(NamedTuple):
     losses: list[Silence]
     confirmed_at: float
     doubted: bool
+    may_start_loss: bool = True
 
     @property
     def changes(self) -> bool:
@@ -198,11 +200,15 @@ class Names:
         """Raise if no order explains the calls.
 
         A lost change may become apparent much later, with too many orders in between to try. Short searches therefore
-        first find the changes whose assumed loss lets the search get further.
+        first find the changes whose assumed loss lets the search get further. An assumed loss can also hide a wrong
+        order of earlier calls for just as long, so the first round of guesses assumes no other losses.
         """
-        search = self._search(self._steps(), _SHORT_SEARCH)
-        while search.cut_short and (better := self._guess_again(search)) is not search:
-            search = better
+        steps = self._steps()
+        search = self._search(steps, _SHORT_SEARCH)
+        if search.cut_short:
+            search = self._search_with_guesses([step._replace(may_start_loss=False) for step in steps])
+        if search.cut_short:
+            search = self._search_with_guesses(steps)
         if search.cut_short:
             search = self._search(search.steps, _LONG_SEARCH)
         if search.stuck is None:
@@ -211,6 +217,12 @@ class Names:
         call = search.stuck.call
         what = f"none of {_LONG_SEARCH} orders of the calls" if search.cut_short else "no order of the calls"
         raise LinearizabilityError(f"{what} explains {call}; the model has {search.state}", call.line)
+
+    def _search_with_guesses(self, steps: list[_Step]) -> _Search:
+        search = self._search(steps, _SHORT_SEARCH)
+        while search.cut_short and (better := self._guess_again(search)) is not search:
+            search = better
+        return search
 
     def _guess_again(self, search: _Search) -> _Search:
         """Return the search that gets furthest, among this one and those that flip the assumption about some changes.
@@ -258,7 +270,8 @@ class Names:
             if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
                 furthest = first, state
             stack.append(self._next(steps, due, place))
-        return _Search(steps, steps[furthest[0]], furthest[1], cut_short=bool(stack))
+        cut_short = bool(stack) or not all(step.may_start_loss for step in steps)
+        return _Search(steps, steps[furthest[0]], furthest[1], cut_short)
 
     def _steps(self) -> list[_Step]:
         history, steps = self.history, []
@@ -331,7 +344,8 @@ class Names:
                 worse.append((then, state, lost, late))
             # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
             for loss in unsent[:1] or step.losses:
-                if loss.end != NEVER or step.confirmed_at == NEVER:
+                assumed = loss in lost or step.doubted or step.may_start_loss
+                if assumed and (loss.end != NEVER or step.confirmed_at == NEVER):
                     held = late if loss.end == NEVER else (*late, (loss, number))
                     now_lost = lost | {loss: min(lost.get(loss, NEVER), call.done)}
                     (ways if unsent or step.doubted else worse).append((then, state, now_lost, held))
