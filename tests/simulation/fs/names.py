@@ -2,9 +2,10 @@
 
 The checker searches for an order of all calls that respects real time and in which a model returns each recorded
 result. Inodes are identified by their tags. If a mount was lost or had a long outage, a change may be missing unless an
-fsync covered it. The changes that the mount began after that one returned are then missing too, and its later results
-are not checked. If the mount returns, the missing changes may take effect then, in order; they must before an fsync of
-their directory succeeds.
+fsync covered it. If a change is missing, so is every change that the mount began after that call ended, and the mount's
+later results are not checked. This assumes one journal per mount, so the workload creates no quota directories. If the
+mount reconnects, the missing changes may take effect then, in order; they must before an fsync of their directory
+succeeds.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class _Step(NamedTuple):
         open: Whether it is unknown if the call took effect.
         confirmed_at: The moment at which an fsync of its directory confirmed it, or NEVER. It cannot be delayed longer.
         doubted: Whether the search first assumes that it was lost.
-        may_start_loss: Whether the search may assume, even without doubt, that an outage's losses start with it.
+        may_start_loss: Whether it may be an outage's first lost change although `doubted` is false.
     """
 
     call: Call
@@ -171,7 +172,7 @@ class _Search(NamedTuple):
     steps: list[_Step]
     stuck: _Step | None
     state: State
-    cut_short: bool = False
+    inconclusive: bool = False
     losses: int = 0
 
     @property
@@ -183,8 +184,8 @@ _Place = tuple[int, State, dict[Silence, float], tuple[tuple[Silence, int], ...]
 """A state of the search.
 
 It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, each
-with the moment at which the mount first returned or showed such a change, and the steps that those outages have delayed
-and that may still take effect.
+with the end of the first call that made or observed such a change, and the steps that those outages have delayed and
+that may still take effect.
 """
 
 
@@ -200,27 +201,28 @@ class Names:
         """Raise if no order explains the calls.
 
         A lost change may become apparent much later, with too many orders in between to try. Short searches therefore
-        first find the changes whose assumed loss lets the search get further. An assumed loss can also hide a wrong
-        order of earlier calls for just as long, so the first round of guesses assumes no other losses.
+        first find the changes whose assumed loss lets the search get further. Assuming a loss disables the checks of
+        that mount's results, so a wrong order fails late. The first round therefore starts losses only at doubted
+        calls.
         """
         steps = self._steps()
         search = self._search(steps, _SHORT_SEARCH)
-        if search.cut_short:
+        if search.inconclusive:
             search = self._search_with_guesses([step._replace(may_start_loss=False) for step in steps])
-        if search.cut_short:
+        if search.inconclusive:
             search = self._search_with_guesses(steps)
-        if search.cut_short:
+        if search.inconclusive:
             search = self._search(search.steps, _LONG_SEARCH)
         if search.stuck is None:
             self.history.world.counts["changes lost"] += search.losses
             return
         call = search.stuck.call
-        what = f"none of {_LONG_SEARCH} orders of the calls" if search.cut_short else "no order of the calls"
+        what = f"none of {_LONG_SEARCH} orders of the calls" if search.inconclusive else "no order of the calls"
         raise LinearizabilityError(f"{what} explains {call}; the model has {search.state}", call.line)
 
     def _search_with_guesses(self, steps: list[_Step]) -> _Search:
         search = self._search(steps, _SHORT_SEARCH)
-        while search.cut_short and (better := self._guess_again(search)) is not search:
+        while search.inconclusive and (better := self._guess_again(search)) is not search:
             search = better
         return search
 
@@ -270,8 +272,8 @@ class Names:
             if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
                 furthest = first, state
             stack.append(self._next(steps, due, place))
-        cut_short = bool(stack) or not all(step.may_start_loss for step in steps)
-        return _Search(steps, steps[furthest[0]], furthest[1], cut_short)
+        inconclusive = bool(stack) or not all(step.may_start_loss for step in steps)
+        return _Search(steps, steps[furthest[0]], furthest[1], inconclusive)
 
     def _steps(self) -> list[_Step]:
         history, steps = self.history, []
@@ -336,14 +338,15 @@ class Names:
                 # The mount may have shown a lost change that had not returned. What it begins next follows that change.
                 worse += [(then, state, lost | {loss: call.done}, late) for loss in begun]
                 continue
+            ongoing = [loss for loss in begun if call.done < loss.end]
             # A call that overlaps the lost change may have been sent before it.
-            unsent = [loss for loss in begun if lost[loss] < call.begun and call.done < loss.end]
+            unsent = any(lost[loss] < call.begun for loss in ongoing)
             if after is not None and not unsent:
                 (worse if step.doubted else ways).append((then, after, lost, late))
             if step.open or after == state:
                 worse.append((then, state, lost, late))
             # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
-            for loss in unsent[:1] or step.losses:
+            for loss in ongoing[:1] or step.losses:
                 assumed = loss in lost or step.doubted or step.may_start_loss
                 if assumed and (loss.end != NEVER or step.confirmed_at == NEVER):
                     held = late if loss.end == NEVER else (*late, (loss, number))

@@ -271,6 +271,22 @@ def test_checker_lets_an_outage_delay_a_change_only_until_its_directory_is_synce
         story.names.check()
 
 
+def test_checker_does_not_let_a_second_outage_reorder_the_changes_that_the_first_delayed() -> None:
+    story = Story()
+    story.names.model.kinds[4] = "file"
+    history, start = story.history, story.history.now()
+    story.names.calls.append(overlapping := history.begin(1, "make", TOP, b"b", 3, False))
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    story.call(2, "list", TOP, result={})
+    history.end(overlapping, 3)
+    story.call(1, "make", TOP, b"c", 4, False, result=4)
+    history.silences.append(Silence(1, start, history.now(), LEASE))
+    story.call(2, "list", TOP, result={b"a": 2, b"c": 4})
+    history.silences.append(Silence(1, history.now(), history.now(), LEASE))
+    with pytest.raises(LinearizabilityError):
+        story.names.check()
+
+
 def test_checker_does_not_delay_a_call_that_changed_nothing() -> None:
     story = Story()
     story.call(2, "make", TOP, b"b", 3, False, result=3)
