@@ -36,7 +36,7 @@ def records(state: tuple[Any, ...]) -> dict[str, bytes]:
     return {key.decode(): pair.value for key, pair in state[1].items() if key.startswith(PREFIX.encode())}
 
 
-def _is_same_volume(lost: EntryRecord, restored: EntryRecord | None) -> bool:
+def is_same_volume(lost: EntryRecord, restored: EntryRecord | None) -> bool:
     """Return whether a volume was restored as it was, apart from the progress of a key rotation.
 
     A restore marks a rotation as unfinished if any copyset has an old key record, even one left by a failed allocation.
@@ -153,7 +153,7 @@ class Restore:
                 and places.get((late, each.index)) != each.first_chunk
             ):
                 world.fail(f"segment {each.index} of a volume that the backup lacks was not found")
-            if isinstance(each, EntryRecord) and each.id == late and not _is_same_volume(each, entries.get(late)):
+            if isinstance(each, EntryRecord) and each.id == late and not is_same_volume(each, entries.get(late)):
                 world.fail(f"a volume that the backup lacks was {each}, and came back as {entries.get(late)}")
         if loud := [each.message for each in state.findings if "LACK" in each.message]:
             world.fail(f"the restore has lost data: {loud[0]}")

@@ -126,7 +126,7 @@ class FileHistory:
         return [each for each in self.silent(call.mount) if call.begun < each.end <= synced]
 
     def confirmed_at(self, call: Call, tag: int) -> float:
-        """Return the moment at which an fsync of this inode confirmed the call's effect, or NEVER.
+        """Return the moment at which an fsync of inode `tag` confirmed a call's effect, or NEVER.
 
         Only the first fsync after the call counts, because a loss is reported only once.
         """

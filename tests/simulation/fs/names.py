@@ -31,9 +31,9 @@ _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
 _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 """The maximum numbers of states that a short search and a long search visit."""
 _MAX_FLIPS = 4
-"""The maximum number of calls that one retry of the search newly assumes to be lost or not lost."""
+"""The maximum number of changes whose assumed outcome, lost or kept, one guess reverses."""
 _MAX_RELATED = 10
-"""The number of recent related calls from which a retry chooses those calls."""
+"""The number of recent changes, on the inodes of an unexplained call, that the search considers as lost together."""
 
 
 class Outcome(NamedTuple):
@@ -180,13 +180,20 @@ class _Search(NamedTuple):
         return NEVER if self.stuck is None else self.stuck.until
 
 
-_Place = tuple[int, State, dict[Silence, float], tuple[tuple[Silence, int], ...]]
-"""A state of the search.
+class _Place(NamedTuple):
+    """A state of the search.
 
-It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, each
-with the end of the first call that made or observed such a change, and the steps that those outages have delayed and
-that may still take effect.
-"""
+    Attributes:
+        done: A bitmap of the completed steps.
+        state: The model's state.
+        lost: The outages that have lost changes, each with the end of the first call that made or observed one.
+        late: The steps that those outages have delayed and that may still take effect, in order.
+    """
+
+    done: int
+    state: State
+    lost: dict[Silence, float]
+    late: tuple[tuple[Silence, int], ...]
 
 
 class Names:
@@ -221,6 +228,7 @@ class Names:
         raise LinearizabilityError(f"{what} explains {call}; the model has {search.state}", call.line)
 
     def _search_with_guesses(self, steps: list[_Step]) -> _Search:
+        """Repeat a short search with new guesses about lost changes, for as long as each guess gets further."""
         search = self._search(steps, _SHORT_SEARCH)
         while search.inconclusive and (better := self._guess_again(search)) is not search:
             search = better
@@ -253,7 +261,7 @@ class Names:
     def _search(self, steps: list[_Step], limit: int) -> _Search:
         everything, seen = (1 << len(steps)) - 1, set()
         furthest: tuple[int, State] = (-1, {})
-        stack: list[Iterator[_Place]] = [iter([(0, {}, {}, ())])]
+        stack: list[Iterator[_Place]] = [iter([_Place(0, {}, {}, ())])]
         while stack and len(seen) < limit:
             if (place := next(stack[-1], None)) is None:
                 stack.pop()
@@ -318,45 +326,45 @@ class Names:
         return arrived
 
     def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
-        """Yield the next search states.
+        """Return the next search states, the likely ones first.
 
         A matching call that changes nothing is taken first, as delaying it never helps.
         """
         done, state, lost, late = place
-        ways: list[_Place] = []
-        worse: list[_Place] = []
+        likely: list[_Place] = []
+        unlikely: list[_Place] = []
         deadline = min((steps[number].confirmed_at for _, number in late), default=NEVER)
         for number in sorted(due, key=lambda number: steps[number].until):
             step, then = steps[number], done | 1 << number
-            call, begun = step.call, [loss for loss in step.losses if loss in lost]
+            call, losing_outages = step.call, [loss for loss in step.losses if loss in lost]
             if call.begun > deadline:
                 continue
             after = self._after(step, state)
             if not step.changes:
-                if after is not None or any(lost[loss] < call.done for loss in begun):
-                    return iter([(then, state, lost, late)])
+                if after is not None or any(lost[loss] < call.done for loss in losing_outages):
+                    return iter([_Place(then, state, lost, late)])
                 # The mount may have shown a lost change that had not returned. What it begins next follows that change.
-                worse += [(then, state, lost | {loss: call.done}, late) for loss in begun]
+                unlikely += [_Place(then, state, lost | {loss: call.done}, late) for loss in losing_outages]
                 continue
-            ongoing = [loss for loss in begun if call.done < loss.end]
+            unended_outages = [loss for loss in losing_outages if call.done < loss.end]
             # A call that overlaps the lost change may have been sent before it.
-            unsent = any(lost[loss] < call.begun for loss in ongoing)
+            unsent = any(lost[loss] < call.begun for loss in unended_outages)
             if after is not None and not unsent:
-                (worse if step.doubted else ways).append((then, after, lost, late))
+                (unlikely if step.doubted else likely).append(_Place(then, after, lost, late))
             if step.open or after == state:
-                worse.append((then, state, lost, late))
+                unlikely.append(_Place(then, state, lost, late))
             # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
-            for loss in ongoing[:1] or step.losses:
-                assumed = loss in lost or step.doubted or step.may_start_loss
-                if assumed and (loss.end != NEVER or step.confirmed_at == NEVER):
+            for loss in unended_outages[:1] or step.losses:
+                may_be_lost = loss in lost or step.doubted or step.may_start_loss
+                if may_be_lost and (loss.end != NEVER or step.confirmed_at == NEVER):
                     held = late if loss.end == NEVER else (*late, (loss, number))
                     now_lost = lost | {loss: min(lost.get(loss, NEVER), call.done)}
-                    (ways if unsent or step.doubted else worse).append((then, state, now_lost, held))
+                    (likely if unsent or step.doubted else unlikely).append(_Place(then, state, now_lost, held))
         end = min((steps[number].until for number in due), default=NEVER)
         for loss, number in {loss: number for loss, number in reversed(late)}.items():
             if loss.end <= end and (after := self._after(steps[number], state)) is not None:
-                worse.insert(0, (done, after, lost, tuple(each for each in late if each[1] != number)))
-        return iter(ways + worse)
+                unlikely.insert(0, _Place(done, after, lost, tuple(each for each in late if each[1] != number)))
+        return iter(likely + unlikely)
 
     def _after(self, step: _Step, state: State) -> State | None:
         """Return the state after the step, or None if the model gives a different result."""

@@ -11,9 +11,12 @@ from collections import Counter
 
 import pytest
 
+from curve_storage.encryption import WrappedKey
+from curve_storage.mds.state.records import EntryRecord
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.checker import History, LinearizabilityError, Operation, pattern
 from tests.simulation.cluster.parameters import LASTING, drawn
+from tests.simulation.cluster.restore import is_same_volume
 from tests.simulation.cluster.world import Violation
 from tests.simulation.runtime.loop import Scheduler
 
@@ -181,6 +184,18 @@ def test_checker_detects_torn_and_misplaced_blocks() -> None:
     history.decode(operation, pattern(1, UNIT)[:2048] + pattern(2, UNIT)[:2048], 0)
     history.decode(operation, pattern(1, ("/v", 7, -1)), 0)
     assert "mixture" in world.failures[0] and "belongs to 7" in world.failures[1]
+
+
+def test_restore_check_allows_only_the_progress_of_a_key_rotation_to_differ() -> None:
+    def volume(key_version: int, ciphertext: bytes, previous: str = "") -> EntryRecord:
+        key = WrappedKey(f"master{key_version}", bytes([key_version]), ciphertext, previous)
+        return EntryRecord(id=2, parent=1, name="late", data_key=key, key_version=key_version)
+
+    before, rotating, rotated = volume(0, b"old"), volume(1, b"new", previous="00"), volume(1, b"new")
+    assert is_same_volume(lost=rotated, restored=rotating)
+    assert is_same_volume(lost=rotating, restored=before)
+    assert not is_same_volume(lost=rotated, restored=before)
+    assert not is_same_volume(lost=rotated, restored=volume(1, b"another key"))
 
 
 def test_violation_includes_the_event_trace() -> None:
