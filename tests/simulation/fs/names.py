@@ -31,9 +31,9 @@ _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
 _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 """The maximum numbers of states that a short search and a long search visit."""
 _MAX_FLIPS = 4
-"""The maximum number of changes whose assumed outcome, lost or kept, one guess reverses."""
+"""The maximum number of changes that one guess switches between "assumed lost" and "assumed kept"."""
 _MAX_RELATED = 10
-"""The number of recent changes, on the inodes of an unexplained call, that the search considers as lost together."""
+"""The number of candidates for a guess about several changes: the latest changes to the unexplained call's inodes."""
 
 
 class Outcome(NamedTuple):
@@ -180,8 +180,8 @@ class _Search(NamedTuple):
         return NEVER if self.stuck is None else self.stuck.until
 
 
-class _Place(NamedTuple):
-    """A state of the search.
+class _SearchState(NamedTuple):
+    """A state of the linearizability search: the calls ordered so far, and their effect on the model.
 
     Attributes:
         done: A bitmap of the completed steps.
@@ -261,7 +261,7 @@ class Names:
     def _search(self, steps: list[_Step], limit: int) -> _Search:
         everything, seen = (1 << len(steps)) - 1, set()
         furthest: tuple[int, State] = (-1, {})
-        stack: list[Iterator[_Place]] = [iter([_Place(0, {}, {}, ())])]
+        stack: list[Iterator[_SearchState]] = [iter([_SearchState(0, {}, {}, ())])]
         while stack and len(seen) < limit:
             if (place := next(stack[-1], None)) is None:
                 stack.pop()
@@ -325,14 +325,14 @@ class Names:
                     arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
         return arrived
 
-    def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
-        """Return the next search states, the likely ones first.
+    def _next(self, steps: list[_Step], due: list[int], place: _SearchState) -> Iterator[_SearchState]:
+        """Return the search states that are one step after `place`, the likely ones first.
 
         A matching call that changes nothing is taken first, as delaying it never helps.
         """
         done, state, lost, late = place
-        likely: list[_Place] = []
-        unlikely: list[_Place] = []
+        likely: list[_SearchState] = []
+        unlikely: list[_SearchState] = []
         deadline = min((steps[number].confirmed_at for _, number in late), default=NEVER)
         for number in sorted(due, key=lambda number: steps[number].until):
             step, then = steps[number], done | 1 << number
@@ -342,28 +342,28 @@ class Names:
             after = self._after(step, state)
             if not step.changes:
                 if after is not None or any(lost[loss] < call.done for loss in losing_outages):
-                    return iter([_Place(then, state, lost, late)])
+                    return iter([_SearchState(then, state, lost, late)])
                 # The mount may have shown a lost change that had not returned. What it begins next follows that change.
-                unlikely += [_Place(then, state, lost | {loss: call.done}, late) for loss in losing_outages]
+                unlikely += [_SearchState(then, state, lost | {loss: call.done}, late) for loss in losing_outages]
                 continue
             unended_outages = [loss for loss in losing_outages if call.done < loss.end]
             # A call that overlaps the lost change may have been sent before it.
             unsent = any(lost[loss] < call.begun for loss in unended_outages)
             if after is not None and not unsent:
-                (unlikely if step.doubted else likely).append(_Place(then, after, lost, late))
+                (unlikely if step.doubted else likely).append(_SearchState(then, after, lost, late))
             if step.open or after == state:
-                unlikely.append(_Place(then, state, lost, late))
+                unlikely.append(_SearchState(then, state, lost, late))
             # A call that ended after one outage may also be lost in a later one, whatever the first one lost.
             for loss in unended_outages[:1] or step.losses:
                 may_be_lost = loss in lost or step.doubted or step.may_start_loss
                 if may_be_lost and (loss.end != NEVER or step.confirmed_at == NEVER):
                     held = late if loss.end == NEVER else (*late, (loss, number))
                     now_lost = lost | {loss: min(lost.get(loss, NEVER), call.done)}
-                    (likely if unsent or step.doubted else unlikely).append(_Place(then, state, now_lost, held))
+                    (likely if unsent or step.doubted else unlikely).append(_SearchState(then, state, now_lost, held))
         end = min((steps[number].until for number in due), default=NEVER)
         for loss, number in {loss: number for loss, number in reversed(late)}.items():
             if loss.end <= end and (after := self._after(steps[number], state)) is not None:
-                unlikely.insert(0, _Place(done, after, lost, tuple(each for each in late if each[1] != number)))
+                unlikely.insert(0, _SearchState(done, after, lost, tuple(each for each in late if each[1] != number)))
         return iter(likely + unlikely)
 
     def _after(self, step: _Step, state: State) -> State | None:
