@@ -199,7 +199,7 @@ def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers
             until(has_read_directly)
             servers.end(servers.holder(), signal.SIGKILL)
             servers.start()
-            # A standby takes over only on a request, and a reader with cached tickets sends none. A write does.
+            # A standby takes over only when it gets a request. Direct reads may send none, so force one with a write.
             with (mounted.one / "after-failure").open("wb", buffering=0) as file:
                 file.write(data[:MiB])
                 os.fsync(file.fileno())

@@ -33,7 +33,7 @@ _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 _MAX_FLIPS = 4
 """The maximum number of changes that one guess switches between "assumed lost" and "assumed kept"."""
 _MAX_RELATED = 10
-"""The number of candidates for a guess about several changes: the latest changes to the unexplained call's inodes."""
+"""The maximum number of recent changes from which `Names._guess_again` picks those that it flips together."""
 
 
 class Outcome(NamedTuple):
@@ -263,10 +263,10 @@ class Names:
         furthest: tuple[int, State] = (-1, {})
         stack: list[Iterator[_SearchState]] = [iter([_SearchState(0, {}, {}, ())])]
         while stack and len(seen) < limit:
-            if (place := next(stack[-1], None)) is None:
+            if (current := next(stack[-1], None)) is None:
                 stack.pop()
                 continue
-            done, state, lost, late = place
+            done, state, lost, late = current
             if done == everything and all(steps[number].confirmed_at == NEVER for _, number in late):
                 return _Search(steps, None, state, losses=len(lost))
             due = _due(steps, done)
@@ -279,7 +279,7 @@ class Names:
             first = min(due or [number for _, number in late], key=lambda number: steps[number].until)
             if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
                 furthest = first, state
-            stack.append(self._next(steps, due, place))
+            stack.append(self._next(steps, due, current))
         inconclusive = bool(stack) or not all(step.may_start_loss for step in steps)
         return _Search(steps, steps[furthest[0]], furthest[1], inconclusive)
 
@@ -325,12 +325,12 @@ class Names:
                     arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
         return arrived
 
-    def _next(self, steps: list[_Step], due: list[int], place: _SearchState) -> Iterator[_SearchState]:
-        """Return the search states that are one step after `place`, the likely ones first.
+    def _next(self, steps: list[_Step], due: list[int], current: _SearchState) -> Iterator[_SearchState]:
+        """Return the search states that are one step after `current`, the likely ones first.
 
         A matching call that changes nothing is taken first, as delaying it never helps.
         """
-        done, state, lost, late = place
+        done, state, lost, late = current
         likely: list[_SearchState] = []
         unlikely: list[_SearchState] = []
         deadline = min((steps[number].confirmed_at for _, number in late), default=NEVER)
