@@ -108,8 +108,7 @@ class ClusterNode:
         cgroups.kill(self._node.group)
         if complaints := teardown.detach_loops(self.data, lost or set()):
             raise FailedPrecondition("; ".join(complaints), where=self.name, todo="Close what uses it, then repeat.")
-        if self.name in network.namespaces():
-            network.remove(self.name)
+        network.remove_node(self._node.net)
         cgroups.remove(self._node.group)
 
     def _await_containerd(self) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from e2e.testcluster.command import CommandFailed, run
-from e2e.testcluster.host import loop_devices
+from e2e.testcluster.host import loop_devices, network
 from e2e.testcluster.images import conda
 from e2e.testcluster.images.catalog import WORKLOAD
 from e2e.testcluster.paths import REPOSITORY, cache_from_environment
@@ -207,6 +207,14 @@ class TestUp:
         assert "off" in box("status")
         box("node", "start", "2")
         assert box("node", "exec", "2", "--", "cat", "/var/lib/curve/kept") == "kept\n"
+        eventually(lambda: box("kubectl", "get", "node", NODES[1], "-o", boot) != earlier and ready(NODES[1]) == "True")
+
+    def test_node_starts_while_its_former_network_namespace_is_still_in_use(self) -> None:
+        boot = "jsonpath={.status.nodeInfo.bootID}"
+        earlier = box("kubectl", "get", "node", NODES[1], "-o", boot)
+        with (network.NAMESPACES / NODES[1]).open():
+            box("node", "stop", "2")
+            box("node", "start", "2")
         eventually(lambda: box("kubectl", "get", "node", NODES[1], "-o", boot) != earlier and ready(NODES[1]) == "True")
 
     def test_killed_kubelet_is_restarted(self) -> None:

@@ -93,6 +93,18 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
     )
 
 
+def remove_node(node: NodeNetwork) -> None:
+    """Remove a node's veth pair and its network namespace, if they exist."""
+    if node.name not in namespaces():
+        return
+    # A deleted namespace keeps its interfaces for as long as anything refers to it, such as a closed TCP connection
+    # that still retransmits. The veth pair would then answer for a stopped node, and block the node's next start.
+    links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show"]))
+    if any(link["ifname"] == node.veth_name for link in links):
+        _ip(NAME, f"link delete {node.veth_name}")
+    remove(node.name)
+
+
 def route_service(address: str, node: NodeNetwork) -> None:
     """Let the control plane reach the address of a Service, which only the nodes translate."""
     _ip(NAME, f"route replace {address}/32 via {node.address}")
