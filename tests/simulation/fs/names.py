@@ -33,7 +33,7 @@ _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 _MAX_FLIPS = 4
 """The maximum number of changes that one guess switches between "assumed lost" and "assumed kept"."""
 _MAX_RELATED = 10
-"""The maximum number of recent changes from which `Names._guess_again` picks those that it flips together."""
+"""The maximum number of recent changes to an inode that the search reconsiders together as lost or kept."""
 
 
 class Outcome(NamedTuple):

@@ -490,7 +490,7 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop an inode's page cache version, and its cached attributes if it has no links."""
+        """Handle FUSE_FORGET: drop an inode's page cache version, and its last written attributes if unlinked."""
         self._cached_versions.pop(ino, None)
         # Keep the last written attributes of a linked file, because a lookup in flight may still return older ones.
         if (written := self._written.get(ino)) is not None and not written.links:
