@@ -52,6 +52,10 @@ def ready(node: str) -> str:
     return box("kubectl", "get", "node", node, "-o", f"jsonpath={path}")
 
 
+def boot_id(node: str) -> str:
+    return box("kubectl", "get", "node", node, "-o", "jsonpath={.status.nodeInfo.bootID}")
+
+
 def pod(name: str, node: str, command: str) -> Mapping[str, Any]:
     container = {"name": "main", "image": WORKLOAD, "imagePullPolicy": "Never", "command": ["sh", "-c", command]}
     return {
@@ -180,8 +184,7 @@ class TestUp:
         eventually(lambda: ready(NODES[2]) == "True")
 
     def test_node_reboot_keeps_data_detaches_own_loop_devices_and_changes_boot_id(self, tmp_path: Path) -> None:
-        boot = "jsonpath={.status.nodeInfo.bootID}"
-        earlier = box("kubectl", "get", "node", NODES[1], "-o", boot)
+        earlier = boot_id(NODES[1])
         box(
             "node",
             "exec",
@@ -207,15 +210,14 @@ class TestUp:
         assert "off" in box("status")
         box("node", "start", "2")
         assert box("node", "exec", "2", "--", "cat", "/var/lib/curve/kept") == "kept\n"
-        eventually(lambda: box("kubectl", "get", "node", NODES[1], "-o", boot) != earlier and ready(NODES[1]) == "True")
+        eventually(lambda: boot_id(NODES[1]) != earlier and ready(NODES[1]) == "True")
 
     def test_node_starts_while_its_former_network_namespace_is_still_in_use(self) -> None:
-        boot = "jsonpath={.status.nodeInfo.bootID}"
-        earlier = box("kubectl", "get", "node", NODES[1], "-o", boot)
+        earlier = boot_id(NODES[1])
         with (network.NAMESPACES / NODES[1]).open():
             box("node", "stop", "2")
             box("node", "start", "2")
-        eventually(lambda: box("kubectl", "get", "node", NODES[1], "-o", boot) != earlier and ready(NODES[1]) == "True")
+        eventually(lambda: boot_id(NODES[1]) != earlier and ready(NODES[1]) == "True")
 
     def test_killed_kubelet_is_restarted(self) -> None:
         count = "ps -eo args | grep -c '[/]kubelet --config'"

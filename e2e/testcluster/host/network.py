@@ -12,7 +12,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.testcluster.command import CommandFailed, run
+from e2e.testcluster.command import run
 from e2e.testcluster.paths import NAME
 
 NAMESPACES = Path("/run/netns")
@@ -62,6 +62,14 @@ def _ip(namespace: str, *lines: str) -> None:
     run(["ip", "-n", namespace, "-batch", "-"], stdin="\n".join(lines) + "\n")
 
 
+def _veth_flags(node: NodeNetwork) -> list[str] | None:
+    """Return the flags of a node's link on the bridge, or None if it has none, as when it or the cluster is stopped."""
+    if NAME not in namespaces():
+        return None
+    links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show"]))
+    return next((link["flags"] for link in links if link["ifname"] == node.veth_name), None)
+
+
 def create_control_plane() -> None:
     run(["ip", "netns", "add", NAME])
     _ip(
@@ -94,13 +102,12 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
 
 
 def remove_node(node: NodeNetwork) -> None:
-    """Remove a node's veth pair and its network namespace, if they exist."""
+    """Remove a node's veth pair and its network namespace. Does nothing if `namespaces` does not list the node."""
     if node.name not in namespaces():
         return
     # A deleted namespace keeps its interfaces for as long as anything refers to it, such as a closed TCP connection
     # that still retransmits. The veth pair would then answer for a stopped node, and block the node's next start.
-    links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show"]))
-    if any(link["ifname"] == node.veth_name for link in links):
+    if _veth_flags(node) is not None:
         _ip(NAME, f"link delete {node.veth_name}")
     remove(node.name)
 
@@ -119,12 +126,8 @@ def heal(node: NodeNetwork) -> None:
 
 
 def is_partitioned(node: NodeNetwork) -> bool:
-    try:
-        links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show", node.veth_name]))
-    except CommandFailed:
-        # A stopped node has no veth pair.
-        return False
-    return "UP" not in links[0]["flags"]
+    flags = _veth_flags(node)
+    return flags is not None and "UP" not in flags
 
 
 def namespaces() -> list[str]:
