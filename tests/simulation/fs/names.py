@@ -33,7 +33,7 @@ _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 _MAX_FLIPS = 4
 """The maximum number of changes that one guess switches between "assumed lost" and "assumed kept"."""
 _MAX_RELATED = 10
-"""The maximum number of recent changes to an inode that the search reconsiders together as lost or kept."""
+"""The maximum number of recent changes to an inode that `Names._guess_again` reconsiders together as lost or kept."""
 
 
 class Outcome(NamedTuple):
@@ -328,7 +328,9 @@ class Names:
     def _next(self, steps: list[_Step], due: list[int], current: _SearchState) -> Iterator[_SearchState]:
         """Return the search states that are one step after `current`, the likely ones first.
 
-        A matching call that changes nothing is taken first, as delaying it never helps.
+        A step orders one due call next, or applies one change that an outage has delayed. A state is likely if it
+        agrees with the current guess of which changes are lost. A matching call that changes nothing is taken first,
+        as delaying it never helps.
         """
         done, state, lost, late = current
         likely: list[_SearchState] = []

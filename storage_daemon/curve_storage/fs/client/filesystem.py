@@ -490,7 +490,10 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop an inode's page cache version, and its last written attributes if unlinked."""
+        """Handle FUSE_FORGET: drop what is remembered about an inode.
+
+        The page cache version is always dropped. The last written attributes are dropped if no links are left.
+        """
         self._cached_versions.pop(ino, None)
         # Keep the last written attributes of a linked file, because a lookup in flight may still return older ones.
         if (written := self._written.get(ino)) is not None and not written.links:
