@@ -219,6 +219,18 @@ class TestUp:
             box("node", "start", "2")
         eventually(lambda: boot_id(NODES[1]) != earlier and ready(NODES[1]) == "True")
 
+    def test_node_reboot_changes_no_mac_address(self) -> None:
+        def mac_addresses() -> list[str]:
+            interfaces = [(NAME, network.BRIDGE), *((node, "eth0") for node in NODES)]
+            links = [json.loads(run(["ip", "-n", where, "-j", "link", "show", name])) for where, name in interfaces]
+            return [link["address"] for (link,) in links]
+
+        earlier, boot = mac_addresses(), boot_id(NODES[1])
+        box("node", "stop", "2")
+        box("node", "start", "2")
+        assert mac_addresses() == earlier
+        eventually(lambda: boot_id(NODES[1]) != boot and ready(NODES[1]) == "True")
+
     def test_killed_kubelet_is_restarted(self) -> None:
         count = "ps -eo args | grep -c '[/]kubelet --config'"
         box(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from e2e.testcluster.command import run
@@ -62,6 +63,15 @@ def _ip(namespace: str, *lines: str) -> None:
     run(["ip", "-n", namespace, "-batch", "-"], stdin="\n".join(lines) + "\n")
 
 
+def _mac_address(address: str) -> str:
+    """Return the fixed, locally administered MAC address of the interface that has an IPv4 address.
+
+    By default, a veth gets a random MAC address and a bridge takes the lowest one of its ports. Stopping or starting
+    one node would then invalidate the ARP entries of the other nodes, and could cut them off from the control plane.
+    """
+    return "02:00:" + IPv4Address(address).packed.hex(":")
+
+
 def _veth_flags(node: NodeNetwork) -> list[str] | None:
     """Return the flags of a node's link on the bridge, or None if it has none, as when it or the cluster is stopped."""
     if NAME not in namespaces():
@@ -75,7 +85,7 @@ def create_control_plane() -> None:
     _ip(
         NAME,
         "link set lo up",
-        f"link add {BRIDGE} type bridge",
+        f"link add {BRIDGE} address {_mac_address(CONTROL_PLANE)} type bridge",
         f"addr add {CONTROL_PLANE}/24 dev {BRIDGE}",
         f"link set {BRIDGE} up",
     )
@@ -95,7 +105,7 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
         node.name,
         "link set lo up",
         f"addr add {node.address}/24 dev eth0",
-        "link set eth0 up",
+        f"link set eth0 address {_mac_address(node.address)} up",
         f"route add default via {CONTROL_PLANE}",
         *(f"route add {other.pods} via {other.address}" for other in others),
     )
