@@ -104,7 +104,7 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
         )
     name = new_name or claim.name
     volume_manifest, claim_manifest = restoring_manifests(claim, name)
-    old_claim, old_volume = _find(user, "pvc", name), _find(user, "pv", claim.persistent_volume)
+    old_claim, old_volume = user.find("pvc", name), user.find("pv", claim.persistent_volume)
     if old_claim and old_claim["spec"].get("volumeName") != claim.persistent_volume:
         raise AlreadyExists(
             f"cannot restore {target}: the namespace {user.namespace} has another PVC named {name}",
@@ -139,15 +139,10 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
 
 def _is_namespace_newer(user: Kubectl, claim: DeletedClaim) -> bool:
     """Return whether the user's namespace was created after the PVC's volume."""
-    found = _find(user, "namespace", user.namespace)
+    found = user.find("namespace", user.namespace)
     if found is None:
         return False
     return datetime.fromisoformat(found["metadata"]["creationTimestamp"]) > datetime.fromisoformat(claim.created)
-
-
-def _find(user: Kubectl, kind: str, name: str) -> dict[str, Any] | None:
-    text = user.run("get", kind, name, "--ignore-not-found", "--output=json")
-    return json.loads(text) if text.strip() else None
 
 
 def _in_controller(kubectl: Kubectl) -> Curve:

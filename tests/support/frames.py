@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from curve_storage.wire.frame import Buffer, head
+from crc32c import crc32c
+
+from curve_storage.wire.frame import CRC, MAGIC, PREFIX, VERSION, Buffer
 
 
 def encode(
@@ -18,5 +20,6 @@ def encode(
 ) -> bytes:
     """Return a whole frame as bytes."""
     pieces = (payload,) if isinstance(payload, bytes | bytearray | memoryview) else tuple(payload)
-    prefix, crc = head(message_type, flags, status, request_id, meta, sum(len(piece) for piece in pieces))
-    return b"".join((prefix, crc, meta, *pieces))
+    payload_length = sum(len(piece) for piece in pieces)
+    prefix = PREFIX.pack(MAGIC, VERSION, flags, message_type, status, request_id, len(meta), payload_length)
+    return b"".join((prefix, CRC.pack(crc32c(meta, crc32c(prefix))), meta, *pieces))

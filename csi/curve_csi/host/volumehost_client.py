@@ -18,7 +18,6 @@ ATTACH_TIMEOUT = 60.0
 QUERY_TIMEOUT = 20.0
 RETRY_INTERVAL = 0.2
 
-RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 

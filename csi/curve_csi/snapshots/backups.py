@@ -120,7 +120,7 @@ class Backups(ABC):
         if csi_id.startswith(handles.BACKUP_BY_UUID):
             backup: pb.Backup | None = await self._client.rpc.Get(pb.BackupRef(backup=key))
         else:
-            backup = await self._named(key) if key else None
+            backup = _newest_own(await self.find(key)) if key else None
         if backup is None:
             # One listing must decide, because an index that was unreadable a moment ago may be readable now.
             found = await self.find(key if name_tag(key) else "")
@@ -161,9 +161,6 @@ class Backups(ABC):
 
     def _is_own_kind(self, backup: pb.Backup) -> bool:
         return bool(backup.filesystem) == self.shared
-
-    async def _named(self, name: str) -> pb.Backup | None:
-        return _newest_own(await self.find(name))
 
 
 def _newest_own(backups: list[pb.Backup]) -> pb.Backup | None:

@@ -24,6 +24,7 @@ from pathlib import Path
 
 from curve_operator.disk_setup import store_owner
 from curve_operator.disk_setup.device_lock import try_lock
+from curve_storage.system.atomic_file import fsync_directory
 
 MARKER = ".curve-cluster"
 """The name of the marker file, which records which CurveCluster owns a disk or directory."""
@@ -427,7 +428,7 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
                 file.flush()
                 os.fsync(file.fileno())
             temporary.replace(directory / name)
-            _sync_directory(directory)
+            fsync_directory(directory)
 
 
 def read_marker(directory: Path) -> str | None:
@@ -550,11 +551,3 @@ def _run(command: list[str]) -> None:
         raise DiskSetupError(
             f"{' '.join(command)} failed on {node_name()}: {done.stderr.strip() or done.stdout.strip()}"
         )
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -106,8 +106,6 @@ class WorkQueue:
             started = self._clock.monotonic()
             try:
                 outcome = await self._run(namespace, name)
-            except asyncio.CancelledError:
-                raise
             except Exception as error:
                 ERRORS.inc()
                 wait = backoff.next()

@@ -46,7 +46,6 @@ class PoolView:
     copysets_healthy: int
     capacity: int
     used: int
-    meta: bool = False
     crowded: int = 0
     volumes: int = 0
     volumes_attached: int = 0
@@ -72,8 +71,6 @@ class ChunkserverView:
     # One of "normal", "error", "full" and "formatting".
     state: str
     format_percent: int
-    disk_path: str
-    version: str
     missed_heartbeats: bool = False
     meta: bool = False
     draining: bool = False

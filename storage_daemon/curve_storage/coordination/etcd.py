@@ -121,11 +121,11 @@ class EtcdClient:
 
     # ---- reads
 
-    async def get(self, key: bytes, *, deadline: float | None = None) -> KeyValue | None:
+    async def get(self, key: bytes) -> KeyValue | None:
         """Return the current value of one etcd key, using a linearizable read, or None if the key does not exist."""
         request = rpc.RangeRequest(key=self._prefix + key)
-        reply = await self.call(lambda stubs: stubs.kv.Range, request, deadline=deadline)
-        return self._key_value(reply.kvs[0]) if reply.kvs else None
+        reply = await self.call(lambda stubs: stubs.kv.Range, request)
+        return self.key_value(reply.kvs[0]) if reply.kvs else None
 
     async def get_prefix(
         self, prefix: bytes, *, page: int = _PAGE, deadline: float | None = None
@@ -142,7 +142,7 @@ class EtcdClient:
         revision = 0
         async for reply in self._pages(prefix, page, 0, deadline, None):
             revision = revision or int(reply.header.revision)
-            found += map(self._key_value, reply.kvs)
+            found += map(self.key_value, reply.kvs)
         return found, revision
 
     async def revision(self) -> int:
@@ -185,7 +185,7 @@ class EtcdClient:
         replies = await asyncio.gather(
             *(self._read_from_member(position, request) for position in range(len(self._targets)))
         )
-        return [(address, self._key_value(kv)) for address, reply in replies if reply is not None for kv in reply.kvs]
+        return [(address, self.key_value(kv)) for address, reply in replies if reply is not None for kv in reply.kvs]
 
     async def count_on_each(self, prefix: bytes, revision: int, expected: int) -> dict[str, int]:
         """Return how many keys under `prefix` each member had at `revision`, by address.
@@ -235,7 +235,6 @@ class EtcdClient:
         lease: int = 0,
         otherwise_get: Sequence[bytes] = (),
         repeatable: bool = False,
-        deadline: float | None = None,
     ) -> TxnResult:
         """Run an etcd transaction: apply the puts and deletes if all compares hold, or else read `otherwise_get`.
 
@@ -246,9 +245,7 @@ class EtcdClient:
         """
         operations = [self.put_operation(key, value, lease) for key, value in (puts or {}).items()]
         operations += [self.delete_operation(key) for key in deletes]
-        return await self.submit(
-            compares, operations, otherwise_get=otherwise_get, repeatable=repeatable, deadline=deadline
-        )
+        return await self.submit(compares, operations, otherwise_get=otherwise_get, repeatable=repeatable)
 
     def put_operation(self, key: bytes, value: bytes, lease: int = 0) -> Any:
         return rpc.RequestOp(request_put=rpc.PutRequest(key=self._prefix + key, value=value, lease=lease))
@@ -284,22 +281,22 @@ class EtcdClient:
         if not reply.succeeded:
             for response in reply.responses:
                 kvs = response.response_range.kvs
-                found.append(self._key_value(kvs[0]) if kvs else None)
+                found.append(self.key_value(kvs[0]) if kvs else None)
         return TxnResult(bool(reply.succeeded), int(reply.header.revision), found)
 
-    async def put(self, key: bytes, value: bytes, *, lease: int = 0, deadline: float | None = None) -> int:
+    async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
         """Store a value and return the new revision. Raises Aborted if the outcome is unknown."""
-        return (await self.txn(puts={key: value}, lease=lease, deadline=deadline)).revision
+        return (await self.txn(puts={key: value}, lease=lease)).revision
 
-    async def delete(self, key: bytes, *, deadline: float | None = None) -> None:
-        await self.txn(deletes=[key], repeatable=True, deadline=deadline)
+    async def delete(self, key: bytes) -> None:
+        await self.txn(deletes=[key], repeatable=True)
 
     # ---- leases
 
-    async def grant(self, ttl: float, *, deadline: float | None = None) -> EtcdLease:
+    async def grant(self, ttl: float) -> EtcdLease:
         """Create a lease for `ttl` seconds, rounded. etcd grants at least 1.5 times its election timeout."""
         request = rpc.LeaseGrantRequest(TTL=max(1, round(ttl)))
-        reply = await self.call(lambda stubs: stubs.lease.LeaseGrant, request, deadline=deadline)
+        reply = await self.call(lambda stubs: stubs.lease.LeaseGrant, request)
         return EtcdLease(int(reply.ID), float(reply.TTL))
 
     async def renew(self, lease: int, *, deadline: float | None = None, attempt: float | None = None) -> float:
@@ -426,15 +423,9 @@ class EtcdClient:
     def bare_key(self, key: bytes) -> bytes:
         return key[len(self._prefix) :]
 
-    def _key_value(self, kv: Any) -> KeyValue:
-        return KeyValue(
-            bytes(kv.key)[len(self._prefix) :],
-            bytes(kv.value),
-            kv.create_revision,
-            kv.mod_revision,
-            kv.version,
-            kv.lease,
-        )
+    def key_value(self, kv: Any) -> KeyValue:
+        """Convert a key-value message from etcd, removing the client's prefix from its key."""
+        return KeyValue(self.bare_key(bytes(kv.key)), bytes(kv.value), kv.create_revision, kv.mod_revision, kv.version)
 
 
 _FAILOVER_CODES = (

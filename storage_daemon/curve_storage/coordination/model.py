@@ -15,7 +15,6 @@ class KeyValue:
     create_revision: int
     mod_revision: int
     version: int
-    lease: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +41,6 @@ class Compare:
     @classmethod
     def created(cls, key: bytes, revision: int) -> Compare:
         return cls(key, "create", "=", revision)
-
-    @classmethod
-    def unchanged(cls, key: bytes, mod_revision: int) -> Compare:
-        return cls(key, "mod", "=", mod_revision)
 
     @classmethod
     def equals(cls, key: bytes, value: bytes) -> Compare:

@@ -12,7 +12,7 @@ from grpc import aio
 
 from curve_storage.aio.pacing import batches
 from curve_storage.coordination.etcd import METADATA, EtcdClient, prefix_end
-from curve_storage.coordination.model import KeyValue, WatchEvent
+from curve_storage.coordination.model import WatchEvent
 from curve_storage.errors import Aborted, Unavailable
 
 _PAUSE = 0.2
@@ -127,10 +127,4 @@ async def replay(client: EtcdClient, prefix: bytes, start_revision: int, timeout
 
 
 def _event(client: EtcdClient, event: rpc.Event) -> WatchEvent:
-    kv = event.kv
-    return WatchEvent(
-        "delete" if event.type == rpc.Event.DELETE else "put",
-        KeyValue(
-            client.bare_key(bytes(kv.key)), bytes(kv.value), kv.create_revision, kv.mod_revision, kv.version, kv.lease
-        ),
-    )
+    return WatchEvent("delete" if event.type == rpc.Event.DELETE else "put", client.key_value(event.kv))

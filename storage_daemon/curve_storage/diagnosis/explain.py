@@ -12,6 +12,7 @@ from curve_storage.diagnosis.causes import flatten, fold
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.latency import NOTICEABLE_SECONDS, divide_latency, find_slowdowns
 from curve_storage.diagnosis.model import BLOCK, ClusterState, Volume
+from curve_storage.diagnosis.protection import find_listing_gap
 from curve_storage.diagnosis.rates import disk_ids, measure
 from curve_storage.diagnosis.report import Explanation, Link, Rates, format_names
 from curve_storage.errors import NotFound, Unavailable
@@ -80,10 +81,7 @@ def _find_volume(state: ClusterState, name: str, namespaces: Collection[str] | N
     by_name = {**{v.path: v for v in visible if v.path}, **{v.name: v for v in visible}}
     if volume := by_name.get(name) or by_name.get(f"{name}/"):
         return volume
-    if state.kubernetes:
-        gap = state.kubernetes.unknown.get("claims")
-    else:
-        gap = state.unknown.get("volumes") or state.unknown.get("filesystems")
+    gap = find_listing_gap(state)
     if gap and namespaces is None:
         raise Unavailable(f"cannot find out whether {name} exists: {gap}")
     raise NotFound(f"this cluster has no PVC or volume {name}", todo="Check the name")

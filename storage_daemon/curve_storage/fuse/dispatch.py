@@ -9,7 +9,7 @@ import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from curve_storage.errors import CurveError, NoSpace, NotFound, PermissionDenied
+from curve_storage.errors import NoSpace, NotFound, PermissionDenied
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Attributes, DirectoryEntry, Operations
 from curve_storage.fuse.request import Request
@@ -27,7 +27,7 @@ def errno_for(error: BaseException) -> int:
         return errno.ENOENT
     if isinstance(error, PermissionDenied):
         return errno.EPERM
-    if isinstance(error, CurveError | Exception):
+    if isinstance(error, Exception):
         return errno.EIO
     raise error
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
@@ -41,10 +40,6 @@ class Attributes:
     # Reported as the access, modification and change time.
     time: float = 0.0
     block_size: int = 4096
-
-    @property
-    def is_directory(self) -> bool:
-        return stat.S_ISDIR(self.mode)
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,7 +87,6 @@ class ReplicaDaemon:
         self.failure: CurveError | None = None
         self.mds = MdsClient(config.mds, tls=config.tls)
         self.address = ""
-        self.http_port = 0
         self._registering = False
         self.status = "starting"
         """Why the server is not serving, or an empty string while it is."""
@@ -117,7 +116,7 @@ class ReplicaDaemon:
         self.identity = identity_file.load(config.data)
         http_host, http_port = split_address(config.http)
         http = HttpEndpoint(http_host, http_port, metrics.registry(), self._health, self._readiness)
-        self.http_port = await http.start()
+        await http.start()
         self.closing.push_async_callback(http.stop)
         self.io = ThreadPoolExecutor(_IO_THREADS, thread_name_prefix="io")
         """For fsync and blocking reads."""
@@ -267,7 +266,6 @@ class ReplicaDaemon:
         return await register(
             self.mds, self.config, self.identity, self.mark.stored,
             address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.kept_ms,
-            timeout=None,
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:

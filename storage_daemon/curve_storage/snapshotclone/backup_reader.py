@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.snapshotclone import format
-from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content, Index, Page, Piece
+from curve_storage.snapshotclone.format import Index, Page, Piece
 from curve_storage.snapshotclone.repository import UNREADABLE, Repository
 
 _CACHED_PAGES = 32
@@ -54,26 +54,6 @@ class BackupReader:
     async def open(cls, repository: Repository, backup_id: str, cache: PageCache | None = None) -> BackupReader:
         """Read a backup's index. Raise NotFound or one of `repository.UNREADABLE`."""
         return cls(repository, await repository.read_index(backup_id), cache)
-
-    async def read(self, offset: int, length: int) -> bytes:
-        """Return a range of a volume. Raise Corruption, naming the object, if part of it is lost.
-
-        Whole pieces are downloaded, so a range that is aligned to PIECE_BYTES wastes nothing. It takes one request for
-        each run of pieces that were uploaded together, and one for a page that is not among the recently used ones.
-        """
-        data, end = bytearray(length), offset + length
-        for key in range(offset // VOLUME_PAGE_BYTES, -(-end // VOLUME_PAGE_BYTES)):
-            if (page := self._by_key.get((Content.VOLUME, key))) is None:
-                continue
-            numbers = range(offset // PIECE_BYTES, -(-end // PIECE_BYTES))
-            pieces = [piece for piece in await self.list_pieces(page) if piece.number in numbers and piece.blobs]
-            for piece, content in zip(pieces, await self.read_pieces(page, pieces), strict=True):
-                if isinstance(content, Corruption):
-                    raise content
-                start = piece.number * PIECE_BYTES
-                part, position = memoryview(content)[max(0, offset - start) : end - start], max(0, start - offset)
-                data[position : position + len(part)] = part
-        return bytes(data)
 
     async def list_pieces(self, page: Page) -> list[Piece]:
         """Return the descriptions of the data pieces that one page of the backup's index covers.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from curve_storage.aio.tasks import TaskSet, ignore_exception
@@ -390,7 +390,7 @@ class VolumeHost:
 
         This avoids half-finished attachments. A retry of the call waits for the first attempt on the volume's lock.
         """
-        return await _shielded(self._running.spawn(operation))
+        return await asyncio.shield(self._running.spawn(operation))
 
     def _mds_client(self) -> MdsClient:
         if self._mds is None:
@@ -409,7 +409,3 @@ class VolumeHost:
                 "the path is a directory, not a volume", where=path, todo="Specify the path of a volume"
             )
         return int(reply.volume.id)
-
-
-async def _shielded(task: Awaitable[T]) -> T:
-    return await asyncio.shield(task)

@@ -242,7 +242,7 @@ class _Connector:
         if self._backoff.attempts and self._loop.time() < self._not_before:
             last = self._last_error
             assert last is not None
-            return type(last)(last.what, where=last.where, todo=last.todo)
+            return _copy(last)
         self._connecting = self._loop.create_task(self._connect())
         return None
 
@@ -487,5 +487,4 @@ def _size(payload: Buffer | Sequence[Buffer]) -> int:
 
 def _copy(error: CurveError) -> CurveError:
     """Return a copy of the error for one future, because a shared instance would accumulate all tracebacks."""
-    copy = type(error)(error.what, where=error.where, todo=error.todo)
-    return copy
+    return type(error)(error.what, where=error.where, todo=error.todo)

@@ -52,9 +52,8 @@ _pack_crc: Final = CRC.pack
 class FrameConnection(asyncio.BufferedProtocol):
     """The base protocol of a connection. Subclasses implement `admit`, `deliver`, `on_violation` and `closed`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, pool: BufferPool = SHARED_POOL) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._pool = pool
         # The buffer is allocated in `connection_made`, so that failed connection attempts cost no memory.
         self._buffer = bytearray()
         self._view = memoryview(self._buffer)
@@ -82,7 +81,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         """Return whether to accept a frame, before memory is allocated for its payload. If not, it is discarded."""
         raise NotImplementedError
 
-    def may_allocate(self, kind: int) -> bool:
+    def may_allocate(self) -> bool:
         """Return whether this peer may send a frame with unusually large metadata, which needs extra memory."""
         return True
 
@@ -220,7 +219,7 @@ class FrameConnection(asyncio.BufferedProtocol):
     # ---- frames larger than the buffer
 
     def _receive_large_meta(self, header: Header) -> None:
-        if not self.may_allocate(header[3]):
+        if not self.may_allocate():
             self.fail_protocol(
                 Unauthenticated(
                     "a large request was sent before authenticating with HELLO", todo="Present a token first"
@@ -238,7 +237,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._start = self._end = 0
 
     def _begin_payload(self, length: int, first: memoryview, got: int) -> None:
-        payload = self._pool.take(length)
+        payload = SHARED_POOL.take(length)
         payload[:got] = first
         self._body = payload
         self._rest = payload[got:]
@@ -366,7 +365,6 @@ class FrameConnection(asyncio.BufferedProtocol):
                 f"over the limit of {allowed[0]} and {allowed[1]} bytes",
                 todo="Split the request",
             )
-        # This inlines `frame.head`, because it is the client's hottest path.
         prefix = _pack_prefix(MAGIC, VERSION, flags, kind, status, request_id, len(meta), length)
         out.append(prefix)
         out.append(_pack_crc(crc32c(meta, crc32c(prefix)) if meta else crc32c(prefix)))

@@ -21,8 +21,6 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-from crc32c import crc32c
-
 from curve_storage.errors import InvalidArgument
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_META, MAX_PAYLOAD, OTHER_SERVICES, MessageType
 
@@ -50,8 +48,8 @@ UNKNOWN_LIMITS: Final = (max(MAX_META.values()), max(MAX_PAYLOAD.values()))
 KNOWN_LIMITS: Final[dict[int, tuple[int, int]]] = {int(kind): limits(kind) for kind in MessageType}
 
 
-def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0) -> None:
-    """Register a message type of another service, with its maximum meta and payload sizes in bytes.
+def declare(message_type: int, *, payload: int = 0) -> None:
+    """Register a message type of another service, with its maximum payload size in bytes.
 
     Both servers and clients must do this before they connect. A client closes the connection on an unknown type.
     """
@@ -60,19 +58,5 @@ def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0
             f"cannot register message type {message_type}: the number is reserved for built-in types",
             todo=f"Use one from {OTHER_SERVICES} on",
         )
-    MAX_META[message_type], MAX_PAYLOAD[message_type] = meta, payload
+    MAX_PAYLOAD[message_type] = payload
     KNOWN_LIMITS[message_type] = limits(message_type)
-
-
-def head(
-    message_type: int, flags: int, status: int, request_id: int, meta: Buffer, payload_length: int
-) -> tuple[bytes, bytes]:
-    """Encode a frame's header, and return its fields and its checksum as two byte strings.
-
-    They are not joined, because the sender joins small pieces anyway.
-    """
-    prefix = PREFIX.pack(MAGIC, VERSION, flags, message_type, status, request_id, len(meta), payload_length)
-    crc = crc32c(prefix)
-    if meta:
-        crc = crc32c(meta, crc)
-    return prefix, CRC.pack(crc)

@@ -262,7 +262,7 @@ class ServerConnection(FrameConnection):
         if self.transport is not None and not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def may_allocate(self, kind: int) -> bool:
+    def may_allocate(self) -> bool:
         return self._authorized
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:

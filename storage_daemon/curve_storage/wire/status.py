@@ -10,7 +10,6 @@ import msgspec
 
 from curve_storage.errors import CurveError, Internal, NotLeader, OldSequence, all_errors
 
-OK = 0
 STATUS: dict[str, int] = {
     "internal": 1,
     "invalid_argument": 2,

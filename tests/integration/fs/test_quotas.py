@@ -47,7 +47,7 @@ def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(
             await quotas.create(cluster, name, "outside", max_bytes=1)
         with pytest.raises(InvalidArgument):
             await quotas.create(cluster, name, "a/b", max_bytes=1)
-        assert await quotas.names(cluster, name) == ["claim"]
+        assert list(await quotas.usages(cluster, name)) == ["claim"]
         away = mounted.objects.rename(mounted.objects.with_name("away"))
         for gone in ("claim", "claim", "outside"):
             await quotas.delete(cluster, name, gone, to_trash=False)

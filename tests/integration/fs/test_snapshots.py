@@ -63,7 +63,7 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
         assert (await fsck.run(cluster, mounted.name)).findings == []
 
     async def delete_directories(cluster: Cluster) -> None:
-        for name in await quotas.names(cluster, mounted.name):
+        for name in await quotas.usages(cluster, mounted.name):
             await quotas.delete(cluster, mounted.name, name, to_trash=False)
 
     files.on_cluster(prepare)

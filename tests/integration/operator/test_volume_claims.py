@@ -28,7 +28,7 @@ def spec(count: int, **more: Any) -> dict[str, Any]:
 
 def mds_view(retired: frozenset[int] = frozenset()) -> MdsView:
     views = tuple(
-        ChunkserverView(number, f"[fd00::{number}]:8200", daemon, daemon, "default", True, "normal", 100, "", "")
+        ChunkserverView(number, f"[fd00::{number}]:8200", daemon, daemon, "default", True, "normal", 100)
         for number, daemon in enumerate(DAEMONS, 1)
         if number not in retired
     )

@@ -97,7 +97,7 @@ class FilesAdministrator(Administrator):
         return found
 
     async def directories(self) -> list[str]:
-        return await quotas.names(self.connection, FILESYSTEM)
+        return list(await quotas.usages(self.connection, FILESYSTEM))
 
     async def remove(self, directory: str) -> None:
         await quotas.delete(self.connection, FILESYSTEM, directory, to_trash=False)

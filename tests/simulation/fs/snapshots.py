@@ -240,6 +240,6 @@ class _SnapshotTaker(ClientMachine):
                     await catalog.delete(metadata, snapshot.name)
 
     async def _delete_copies(self, cluster: Cluster) -> None:
-        for name in await quotas.names(cluster, FILESYSTEM):
+        for name in await quotas.usages(cluster, FILESYSTEM):
             if name.partition("-")[0] not in (*_CLAIMS, *self._unverified):
                 await quotas.delete(cluster, FILESYSTEM, name, to_trash=False)

@@ -46,7 +46,7 @@ async def test_corrupt_key_at_a_page_boundary_does_not_cause_endless_pagination(
         return SimpleNamespace(header=SimpleNamespace(revision=5), kvs=kvs, more=True)
 
     client.call = call  # type: ignore[method-assign]
-    client._key_value = lambda kv: kv  # type: ignore[method-assign]
+    client.key_value = lambda kv: kv  # type: ignore[method-assign]
     member = client.current
     with pytest.raises(Corruption, match="p-x/2"):
         await client.get_prefix(b"x/")
@@ -94,7 +94,7 @@ class FakeEtcdClient:
     async def txn(self, compares: Any, puts: dict[bytes, bytes], **_more: Any) -> TxnResult:
         self._answer()
         key, value = next(iter(puts.items()))
-        self.kv = KeyValue(key, value, 5, 5, 1, 77)
+        self.kv = KeyValue(key, value, 5, 5, 1)
         return TxnResult(True, 5, [])
 
     current = 0

@@ -11,6 +11,7 @@ import pytest
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
 from curve_kubectl import trash
+from curve_kubectl.client import Kubectl
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
@@ -42,6 +43,7 @@ class Cluster:
     """Stands for both kubectl in the namespace `shop` and the `curve` command."""
 
     namespace = "shop"
+    find = Kubectl.find
 
     def __init__(self, volume: mds.Volume, **objects: Any) -> None:
         self.volume, self.objects = volume, objects

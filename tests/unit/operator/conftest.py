@@ -110,7 +110,7 @@ class World:
         plan, where = make_plan(settings, observed, self.now)
         self.carry_out(plan)
         status = build_status(settings, observed, plan, where, self.now)
-        self.resource["status"] = status.dump()
+        self.resource["status"] = status.model_dump(mode="json", by_alias=True)
         return plan
 
     def carry_out(self, plan: Plan) -> None:
@@ -277,8 +277,6 @@ class World:
                     online=True,
                     state="normal",
                     format_percent=100,
-                    disk_path="/data",
-                    version="1.2.3",
                     missed_heartbeats=ready_since(pod) is None,
                     copysets=9 * pool,
                 )

@@ -125,7 +125,7 @@ def test_lost_node_blocks_drains_only_until_replicas_are_rebuilt(world: Any) -> 
 
 
 def test_metaserver_pool_absent_from_spec_does_not_block_evictions(world: Any) -> None:
-    world.mds = replace(world.mds, pools=(*world.mds.pools, PoolView("meta", 3, 3, 0, 1, 1, meta=True)))
+    world.mds = replace(world.mds, pools=(*world.mds.pools, PoolView("meta", 3, 3, 0, 1, 1)))
     assert budget(world) == (1, [])
 
 

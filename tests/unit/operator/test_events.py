@@ -81,9 +81,7 @@ def test_installation_stays_creating_without_warnings_until_the_metaservers_serv
     events += reconcile(world)
     assert world.status().phase == "Creating" and "0/3 metaservers ready" in world.status().message
     world.run_all()
-    world.register(
-        pool=True, pools=(PoolView("default", 3, 6, 6, 1, 0), PoolView(names.META_POOL, 3, 6, 6, 1, 0, True))
-    )
+    world.register(pool=True, pools=(PoolView("default", 3, 6, 6, 1, 0), PoolView(names.META_POOL, 3, 6, 6, 1, 0)))
     events += reconcile(world)
     assert events == [("Normal", "ClusterCreating"), ("Normal", "ClusterReady")]
 

@@ -84,7 +84,7 @@ def render(make_world: Any, spec: Any) -> None:
     observed = world.observed()
     plan, where = make_plan(settings, observed, world.now)
     assert any(finding.type == "Accepted" and finding.ok for finding in plan.conditions)
-    build_status(settings, observed, plan, where, world.now).dump()
+    build_status(settings, observed, plan, where, world.now).model_dump(mode="json", by_alias=True)
     world.carry_out(plan)
     deletion.wipe_jobs(settings, world.observed())
 

@@ -22,7 +22,7 @@ from tests.unit.operator.plan_view import applied
 STORAGE = {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}
 SPEC = {"storage": STORAGE, "metaserver": {}}
 WORKER = ("Deployment", "demo-fs-worker")
-POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0, meta=True))
+POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0))
 
 
 def places(world: Any) -> list[tuple[str, str]]:

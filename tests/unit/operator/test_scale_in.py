@@ -57,9 +57,7 @@ def join(world: Any, name: str, number: int) -> None:
     world.run(name)
     address = next(pod for pod in world.pods if pod["owner"] == name)["status"]["podIP"]
     zone = world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_ZONE]
-    view = ChunkserverView(
-        number, f"{address}:8200", "", zone, "default", True, "normal", 100, "", "", capacity=9 * TiB
-    )
+    view = ChunkserverView(number, f"{address}:8200", "", zone, "default", True, "normal", 100, capacity=9 * TiB)
     world.mds = replace(world.mds, chunkservers=(*world.mds.chunkservers, view))
 
 

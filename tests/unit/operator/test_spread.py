@@ -85,7 +85,7 @@ class Cluster:
                 config = world.observed().configuration(name, role)
                 views[number] = ChunkserverView(
                     number, f"{world.pods[-1]['status']['podIP']}:1", config["server"], config["zone"],
-                    config["pool"], True, "normal", 100, "", "", meta=role == "metaserver",
+                    config["pool"], True, "normal", 100, meta=role == "metaserver",
                     draining=number in views and views[number].draining,
                 )  # fmt: skip
         world.mds = MdsView(
@@ -132,7 +132,7 @@ class Cluster:
         for kind, name in self._pools.items():
             count = sum(key[0] == kind for key in self.groups)
             shared = sum(group.key[0] == kind for group in find_zone_violations(view))
-            pools.append(PoolView(name, 3, count, count, 4 * TiB, 0 if kind else TiB, bool(kind), shared))
+            pools.append(PoolView(name, 3, count, count, 4 * TiB, 0 if kind else TiB, shared))
         world.mds = replace(world.mds, pools=tuple(pools))
         return bool(steps)
 

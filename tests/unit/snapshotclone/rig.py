@@ -13,6 +13,7 @@ from curve_storage.block.client.snapshot_reader import ChunkChange
 from curve_storage.clock import SystemClock
 from curve_storage.config import EtcdConfig
 from curve_storage.encryption import Sealer
+from curve_storage.errors import Corruption
 from curve_storage.keyring import Keyring
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import backup_steps, format
@@ -142,9 +143,14 @@ class Service:
         return await self.finish(self.begin(volume, **fields))
 
     async def restores_to(self, backup: BackupHeader, pieces: dict[int, bytes]) -> bool:
-        reader = await BackupReader.open(self.repository, backup.id)
-        numbers = {piece.number for page in reader.index.pages for piece in await reader.list_pieces(page)}
-        return {number: await reader.read(number * PIECE_BYTES, PIECE_BYTES) for number in numbers} == pieces
+        reader, restored = await BackupReader.open(self.repository, backup.id), {}
+        for page in reader.index.pages:
+            for piece in await reader.list_pieces(page):
+                (content,) = await reader.read_pieces(page, [piece])
+                if isinstance(content, Corruption):
+                    raise content
+                restored[piece.number] = content.ljust(PIECE_BYTES, b"\0")
+        return restored == pieces
 
     async def collect(self, passes: int = 1) -> None:
         for _ in range(passes):

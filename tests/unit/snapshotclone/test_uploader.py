@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import random
 
 import pytest
 from msgspec.structs import replace
@@ -63,18 +62,18 @@ async def test_cost_of_an_unchanged_volume_does_not_depend_on_its_pages(no_sampl
     assert service.bucket.requests["put"] == 2 and service.bucket.requests.total() <= 13
 
 
-async def test_any_range_is_read_with_few_requests() -> None:
+async def test_adjacent_pieces_are_read_with_one_request() -> None:
     service, volume = Service(), Volume()
     volume.fill(PAGE - 3, PAGE - 2, PAGE - 1, PAGE, PAGE + 2, length=PIECE_BYTES)
-    reader, rng = await BackupReader.open(service.repository, (await service.back_up(volume)).id), random.Random(1)
-    start = (PAGE - 4) * PIECE_BYTES
-    whole = await volume.read(start, 8 * PIECE_BYTES)
-    for _ in range(20):
-        first, last = sorted(rng.sample(range(len(whole)), 2))
-        assert await reader.read(start + first, last - first) == whole[first:last]
+    backup = await service.back_up(volume)
+    assert await service.restores_to(backup, volume.pieces())
+    reader = await BackupReader.open(service.repository, backup.id)
+    page = reader.index.pages[0]
+    pieces = [piece for piece in await reader.list_pieces(page) if piece.number in (PAGE - 3, PAGE - 2)]
+    expected = await volume.read((PAGE - 3) * PIECE_BYTES, 2 * PIECE_BYTES)
     service.bucket.requests.clear()
     service.bucket.downloaded = 0
-    await reader.read(start, 3 * PIECE_BYTES)
+    assert b"".join(await reader.read_pieces(page, pieces)) == expected
     assert service.bucket.requests == {"get": 1} and service.bucket.downloaded < 2.01 * PIECE_BYTES
 
 

@@ -209,11 +209,6 @@ def open_exclusively(device: LoopDevice) -> int:
         ) from error
 
 
-def size(device: LoopDevice) -> int:
-    """Return the size of the device in bytes."""
-    return int((device.sys / "block" / f"loop{device.number}" / "size").read_text()) * 512
-
-
 def is_bound(device: LoopDevice) -> bool:
     """Return whether the loop device is still bound to the same file, and has not been unbound and reused since."""
     return any(

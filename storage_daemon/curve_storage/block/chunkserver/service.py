@@ -28,7 +28,7 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import (
 )
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap
-from curve_storage.block.chunkserver.disk.chunk_file import TABLE_SIZE, read_buffer
+from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, TABLE_SIZE, read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, read_view, read_view_into
@@ -88,7 +88,6 @@ from curve_storage.wire.token import RESTORE, VOLUME
 
 _MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _MASK: Final = BLOCK_SIZE - 1
-_TABLE_ENTRIES: Final = CHUNK_SIZE // BLOCK_SIZE
 
 log: Final = logs.get("service")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -306,7 +305,7 @@ class ChunkService:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
         retry = partial(self._retry_mutation, prefix, meta)
         if self._admit(request, meta, [(meta.chunk, meta.seq, meta.offset, meta.length)], retry, wait) is not None:
-            header = commands.chunk_command(prefix, meta.pack())
+            header = prefix + meta.pack()
             self._host.submit(meta.group, header, b"", partial(self._on_discarded, request, meta))
 
     def _on_discarded(self, request: Request, meta: ChunkMeta, refusal: Any, error: CurveError | None) -> None:
@@ -614,7 +613,7 @@ class ChunkService:
         if chunk is None:
             raise ChunkNotExist("there is no such chunk on this chunkserver", where=f"chunk {meta.chunk}")
         request.reserve_reply(TABLE_SIZE)
-        request.reply(b"", chunk.entries(0, _TABLE_ENTRIES))
+        request.reply(b"", chunk.entries(0, BLOCKS))
 
     def _check_owner(self, request: Request, copyset: Copyset, chunk: int) -> None:
         identity = request.identity

@@ -48,10 +48,6 @@ class DataPath:
         self._restore = RestoreWaiter(cluster.mds, session, self.calls, stall)
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
 
-    @property
-    def inflight(self) -> int:
-        return self.calls.inflight
-
     async def read(
         self, group: int, chunk: int, offset: int, length: int, failure: FailedAttempt | None = None
     ) -> memoryview:

@@ -33,15 +33,6 @@ Chunks = list[tuple[int, int]]
 """The (Raft group ID, chunk ID) of each chunk in a segment, in order of offset."""
 
 
-class UnallocatedSegment:
-    """Marks a segment as unallocated, and so all zeros, until the monotonic time `until`."""
-
-    __slots__ = ("until",)
-
-    def __init__(self, until: float) -> None:
-        self.until = until
-
-
 def chunks_of(segment: mds_pb2.Segment) -> Chunks:
     """Extract the chunk list from the MDS's description of a segment. Raise CurveError if it is incomplete."""
     if len(segment.chunks) != CHUNKS_PER_SEGMENT:
@@ -83,7 +74,8 @@ class SegmentMap:
         self._packed: dict[int, bytes] = {}
         # The recently used subset of the segments, unpacked.
         self._lists: dict[int, Chunks] = {}
-        self._absent: dict[int, UnallocatedSegment] = {}
+        # For each unallocated segment, which is all zeros, the monotonic time until which a reader trusts that.
+        self._absent: dict[int, float] = {}
         self.loading: dict[tuple[int, bool], asyncio.Task[Chunks | None]] = {}
 
     def get(self, index: int) -> Chunks | None:
@@ -100,14 +92,14 @@ class SegmentMap:
 
     def is_known_unallocated(self, index: int) -> bool:
         """Return whether the segment is known to be unallocated."""
-        absent = self._absent.get(index)
-        return absent is not None and (self._exclusive or absent.until > self._clock.monotonic())
+        until = self._absent.get(index)
+        return until is not None and (self._exclusive or until > self._clock.monotonic())
 
     def store(self, index: int, reply: mds_pb2.GetSegmentReply) -> Chunks | None:
         """Cache the MDS's reply, and return the segment's chunks, or None if it is unallocated."""
         if not reply.allocated:
             if index not in self._packed:
-                self._absent[index] = UnallocatedSegment(self._clock.monotonic() + ABSENT_SECONDS)
+                self._absent[index] = self._clock.monotonic() + ABSENT_SECONDS
             return self.get(index)
         chunks = chunks_of(reply.segment)
         self._absent.pop(index, None)

@@ -185,10 +185,6 @@ class BlockVolume:
             data = await self._read_aligned(offset, length)
         return data
 
-    async def read_into(self, offset: int, target: memoryview) -> None:
-        """Fill the writable buffer `target` with the bytes at `offset`."""
-        target[:] = await self.read(offset, len(target))
-
     def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
         """Return permits (tickets) that let another client read a range directly, each with its leader's address.
 

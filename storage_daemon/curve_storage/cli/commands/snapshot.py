@@ -9,12 +9,12 @@ import typer
 from rich.text import Text
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.volume import parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.config import load_client_config
 from curve_storage.errors import AlreadyExists, InvalidArgument
 from curve_storage.proto import snapshots_pb2 as pb
 
@@ -142,23 +142,19 @@ def diff(
     """List the byte ranges that were written or discarded between two snapshots."""
     older, newer = snapshot_ref(base), snapshot_ref(target)
 
-    async def work() -> list[dict[str, Any]]:
-        cluster = Cluster(load_client_config(config))
-        try:
-            first = await cluster.mds.snapshots.Get(older)
-            async with aclosing(await SnapshotReader.open(cluster, newer)) as reader:
-                if first.volume_id != reader.snapshot.volume_id:
-                    raise InvalidArgument(
-                        f"cannot compare {base} with {target}: they belong to different volumes",
-                        todo="Name two snapshots of one volume",
-                    )
-                rows = []
-                with progress_bar("Comparing") as update:
-                    async for offset, length in reader.extents(first.sn):
-                        rows.append({"offset": offset, "length": length})
-                        update(offset, reader.size)
-                return rows
-        finally:
-            await cluster.close()
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        first = await cluster.mds.snapshots.Get(older)
+        async with aclosing(await SnapshotReader.open(cluster, newer)) as reader:
+            if first.volume_id != reader.snapshot.volume_id:
+                raise InvalidArgument(
+                    f"cannot compare {base} with {target}: they belong to different volumes",
+                    todo="Name two snapshots of one volume",
+                )
+            rows = []
+            with progress_bar("Comparing") as update:
+                async for offset, length in reader.extents(first.sn):
+                    rows.append({"offset": offset, "length": length})
+                    update(offset, reader.size)
+            return rows
 
-    show_rows(run(work()), _EXTENT_COLUMNS, output, empty="Nothing has changed.")
+    show_rows(run_on_cluster(config, work), _EXTENT_COLUMNS, output, empty="Nothing has changed.")

@@ -87,12 +87,9 @@ class PoolKind(StrEnum):
 @servers.command("list")
 def list_servers(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List servers with their zone and how many of their chunkservers and metaservers are online."""
-
-    async def work() -> list[dict[str, Any]]:
-        async with connect_mds(config) as client:
-            return [message_to_dict(one) for one in (await client.topology.ListServers(mds_pb2.Empty())).servers]
-
-    show_rows(run(work()), SERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
+    reply = call_mds(config, lambda mds: mds.topology.ListServers(mds_pb2.Empty()))
+    rows = [message_to_dict(one) for one in reply.servers]
+    show_rows(rows, SERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
 
 
 @chunkservers.command("list")
@@ -105,13 +102,9 @@ def list_chunkservers(
 
     SCATTER is the scatter width: the number of other disks that share a copyset with this one.
     """
-
-    async def work() -> list[dict[str, Any]]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.ListChunkServersRequest(pool=pool)
-            return [message_to_dict(one) for one in (await client.topology.ListChunkServers(request)).chunkservers]
-
-    show_rows(run(work()), CHUNKSERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
+    reply = call_mds(config, lambda mds: mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(pool=pool)))
+    rows = [message_to_dict(one) for one in reply.chunkservers]
+    show_rows(rows, CHUNKSERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
 
 
 def _set_state(
@@ -170,12 +163,9 @@ def retire(chunkserver: ChunkServerArgument, config: ConfigOption = None) -> Non
 @pools.command("list")
 def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List pools with their capacity and usage."""
-
-    async def work() -> list[dict[str, Any]]:
-        async with connect_mds(config) as client:
-            return [message_to_dict(one) for one in (await client.topology.ListPools(mds_pb2.Empty())).pools]
-
-    show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create default")
+    reply = call_mds(config, lambda mds: mds.topology.ListPools(mds_pb2.Empty()))
+    rows = [message_to_dict(one) for one in reply.pools]
+    show_rows(rows, POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create default")
 
 
 @pools.command("create")
@@ -212,23 +202,14 @@ def create_pool(
         zones=zones,
         kind=mds_pb2.POOL_KIND_META if kind is PoolKind.META else mds_pb2.POOL_KIND_BLOCK,
     )
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict((await client.topology.CreatePool(request, timeout=POOL_CREATE_TIMEOUT)).pool)
-
-    show_rows([run(work())], POOL_COLUMNS, output, empty="")
+    reply = call_mds(config, lambda mds: mds.topology.CreatePool(request), POOL_CREATE_TIMEOUT)
+    show_rows([message_to_dict(reply.pool)], POOL_COLUMNS, output, empty="")
 
 
 @pools.command("delete")
 def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], config: ConfigOption = None) -> None:
     """Delete a pool that has no volumes or file systems. Safe to repeat."""
-
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            await client.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name), timeout=POOL_CREATE_TIMEOUT)
-
-    run(work())
+    call_mds(config, lambda mds: mds.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name)), POOL_CREATE_TIMEOUT)
     print(f"pool {name} deleted")
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import typer
 
 from curve_storage import __version__
-from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, call_mds
 from curve_storage.cli.output import Format, show_fields
 from curve_storage.proto import mds_pb2
 
@@ -25,16 +25,10 @@ def version(config: ConfigOption = None, output: OutputOption = Format.TABLE, ti
     If the cluster cannot be reached, only this program's version is shown, and the command fails. `curve --version`
     does not contact the cluster.
     """
-
-    async def work() -> mds_pb2.StatusReply:
-        async with connect_mds(config, timeout) as client:
-            reply: mds_pb2.StatusReply = await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout)
-            return reply
-
     data: dict[str, Any] = {"client": __version__}
     fields = [("client", __version__)]
     try:
-        status = run(work())
+        status = call_mds(config, lambda mds: mds.admin.GetStatus(mds_pb2.Empty()), timeout)
         level = status.feature_level.level
         data |= {"mds": status.mds_version, "storage_daemons": list(status.versions), "feature_level": level}
         fields += [

@@ -320,10 +320,6 @@ class SharedLog(RelocatingAppender):
     # --- release ---------------------------------------------------------------------------------------------------
 
     @property
-    def size(self) -> int:
-        return len(self.segments) * self._config.segment_size
-
-    @property
     def retained_segments(self) -> int:
         """How many segments to keep even if no local group needs them; 0 while the WAL is stalled.
 

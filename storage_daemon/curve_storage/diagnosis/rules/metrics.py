@@ -145,7 +145,7 @@ def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding
 
 def _check_quotas(state: ClusterState) -> Iterator[Finding]:
     names = {volume.path: volume.name for volume in state.volumes}
-    block_names = {str(volume.id): volume.name for volume in state.volumes if volume.id}
+    block_names = state.names_by_id()
     for unit in ("bytes", "inodes"):
         for _, series, used in state.select(f"curve_volume_used_{unit}"):
             total = used + series.values.get(f"curve_volume_available_{unit}", math.inf)

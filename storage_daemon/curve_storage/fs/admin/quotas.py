@@ -169,11 +169,6 @@ async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:
     }
 
 
-async def names(cluster: Cluster, filesystem: str) -> list[str]:
-    """Return the sorted names of all quota directories."""
-    return list(await usages(cluster, filesystem))
-
-
 def encode_name(name: str) -> bytes:
     """Validate and encode the name of a quota directory."""
     encoded = os.fsencode(name)

@@ -18,9 +18,6 @@ from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.replica_server.inventory import InventoryService
-from curve_storage.telemetry import logs
-
-log = logs.get("metaserver")
 
 
 class MetaServer:

@@ -43,8 +43,13 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
 
 def iter_partitions(stored: KeyReader) -> Iterator[Partition]:
     """Yield the partitions of a database in key order."""
+    for prefix in iter_prefixes(stored):
+        yield Partition(stored, *struct.unpack(">II", prefix))
+
+
+def iter_prefixes(stored: KeyReader) -> Iterator[bytes]:
+    """Yield the key prefix of each partition of a database in key order."""
     start = keys.prefix(1, 0)
     while first := stored.scan(start, _END, 1):
-        partition = Partition(stored, *struct.unpack_from(">II", first[0][0]))
-        yield partition
-        start = keys.prefix_end(partition.prefix)
+        yield (prefix := first[0][0][:8])
+        start = keys.prefix_end(prefix)

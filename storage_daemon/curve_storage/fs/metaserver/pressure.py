@@ -6,13 +6,14 @@ in the notice, a number that each of their Raft frames carries.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.trash_shares import metaserver_bytes
 from curve_storage.fs.metadata.partition import KeyReader, Partition, decode_quota_dir
+from curve_storage.fs.metaserver.inventory import iter_prefixes
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.fs.protocol.requests.attributes import SetXattr
@@ -83,20 +84,13 @@ def has_neighbours(stores: Iterable[KeyReader], filesystem: int, quota_dir: int)
 
 def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int) -> bool:
     for store in stores:
-        for prefix in _partition_prefixes(store):
+        for prefix in iter_prefixes(store):
             found = store.scan(prefix + keys.QUOTA_DIR, prefix + keys.prefix_end(keys.QUOTA_DIR), _MAX_EXAMINED)
             own = quota_dir if int.from_bytes(prefix[:4]) == filesystem else 0
             directories = (decode_quota_dir(value) for _, value in found)
             if len(found) == _MAX_EXAMINED or any(each.is_attached and each.ino != own for each in directories):
                 return True
     return False
-
-
-def _partition_prefixes(store: KeyReader) -> Iterator[bytes]:
-    start = keys.prefix(1, 0)
-    while found := store.scan(start, b"\xff" * 9, 1):
-        yield (prefix := found[0][0][:8])
-        start = keys.prefix_end(prefix)
 
 
 def _growing_directory(partition: Partition, request: object) -> int:

@@ -396,7 +396,6 @@ class FilesystemOperations(Operations):
                 # The kernel has already copied the rejected data into its cached pages.
                 self._files.discard_pages(inode)
                 raise
-        if not request.write_flags & abi.WRITE_CACHE:
             await self._files.invalidate_after_write(inode, handle, offset + len(data))
         return len(data)
 

@@ -42,7 +42,6 @@ class ObjectServer:
         self._closing = AsyncExitStack()
         self.failover: FailoverBackend | None = None
         self.port = 0
-        self.http_port = 0
 
     async def start(self) -> None:
         """Open the backend and start listening.
@@ -90,7 +89,7 @@ class ObjectServer:
             gauge.set_function(partial(_space, backend, index))
         host, port = split_address(config.http)
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
-        self.http_port = await http.start()
+        await http.start()
         self._closing.push_async_callback(http.stop)
         log.info(
             "the object server started and is serving requests",

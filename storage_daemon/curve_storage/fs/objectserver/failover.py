@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
@@ -377,10 +377,7 @@ class FailoverBackend:
     def _end_term(self) -> None:
         term, self._term, self._unreachable = self._term, None, []
         if term is not None:
-            self._in_background(_close(term.volume, term.objects))
-
-    def _in_background(self, work: Coroutine[Any, Any, object]) -> None:
-        self._background_tasks.spawn(work)
+            self._background_tasks.spawn(_close(term.volume, term.objects))
 
     async def _ensure_active(self, *, doubt: bool = False, relieve: str = "") -> _ActiveTerm:
         """Make this server the active one if it should be, and return its open volume and store.
@@ -425,7 +422,7 @@ class FailoverBackend:
             # Notify the previous holder. If it is cut off from the volume, its clients would otherwise wait for their
             # timeout.
             if other not in ("", self.name):
-                self._in_background(
+                self._background_tasks.spawn(
                     self._call_peer(protocol.address_of(other), protocol.SUPERSEDED, other, _NOTIFY_TIMEOUT)
                 )
             return term

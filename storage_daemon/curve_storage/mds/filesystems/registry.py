@@ -105,11 +105,7 @@ class FilesystemRegistry:
             FailedPrecondition: The name is being deleted, there is no metaserver pool, or a master key is missing.
         """
         context = self._context
-        if not _NAME.fullmatch(name):
-            raise InvalidArgument(
-                f"{name!r} is not a valid file system name",
-                todo="Use up to 128 letters, digits, dots, dashes and underscores",
-            )
+        _check_name(name)
         store = store or context.config.file_store
         if not store:
             raise InvalidArgument(
@@ -216,11 +212,7 @@ class FilesystemRegistry:
         context = self._context
         store = store or context.config.file_store
         location.check(store)
-        if not _NAME.fullmatch(name):
-            raise InvalidArgument(
-                f"{name!r} is not a valid file system name",
-                todo="Use up to 128 letters, digits, dots, dashes and underscores",
-            )
+        _check_name(name)
         async with self._lock:
             if (known := self._find_by_name(name)) is not None:
                 if known.id != filesystem_id:
@@ -489,6 +481,14 @@ def check_published(record: FilesystemRecord, node: str) -> None:
             where=record.name,
             todo="On Kubernetes, curve-csi-controller publishes it for pods that use its PVC; check that "
             f"controller's log. Otherwise run: curve fs publish {record.name} {node}",
+        )
+
+
+def _check_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"{name!r} is not a valid file system name",
+            todo="Use up to 128 letters, digits, dots, dashes and underscores",
         )
 
 

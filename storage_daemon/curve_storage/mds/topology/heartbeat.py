@@ -15,7 +15,6 @@ import msgspec
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.state.records import CopysetRecord
-from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
 from curve_storage.mds.topology.registry import TopologyRegistry
@@ -180,8 +179,7 @@ class HeartbeatHandler:
             changed = [
                 record for record in (self._updated_record(chunkserver, key) for key in keys) if record is not None
             ]
-            for start in range(0, len(changed), MAX_CHANGES):
-                await self._context.state.commit(*changed[start : start + MAX_CHANGES])
+            await self._context.state.commit_in_batches(changed)
 
     def _updated_record(self, chunkserver: int, key: CopysetKey) -> CopysetRecord | None:
         """Return the copyset's record as updated by the latest reports, or None if it is unchanged."""

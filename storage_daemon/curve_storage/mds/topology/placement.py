@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import heapq
 import random
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -47,9 +48,7 @@ class Placement:
 
 def check_candidates(candidates: Sequence[PlacementCandidate], *, replicas: int, zones: int, where: str) -> None:
     """Raise FailedPrecondition if there are too few zones or chunkservers for the pool."""
-    counts: dict[str, int] = {}
-    for candidate in candidates:
-        counts[candidate.zone] = counts.get(candidate.zone, 0) + 1
+    counts = Counter(candidate.zone for candidate in candidates)
     present = ", ".join(f"{zone}: {count}" for zone, count in sorted(counts.items())) or "none"
     if len(counts) < zones:
         raise FailedPrecondition(
@@ -154,9 +153,7 @@ def plan(
         FailedPrecondition: There are too few chunkservers or zones, or the scatter width cannot be reached.
     """
     check_candidates(candidates, replicas=replicas, zones=zones, where=where)
-    zone_sizes: dict[str, int] = {}
-    for candidate in candidates:
-        zone_sizes[candidate.zone] = zone_sizes.get(candidate.zone, 0) + 1
+    zone_sizes = Counter(candidate.zone for candidate in candidates)
     reachable = len(candidates) - (max(zone_sizes.values()) if zones >= replicas else 1)
     if scatter_width > reachable:
         raise FailedPrecondition(

@@ -27,7 +27,6 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.schedulers import copyset_balance
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
-from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import pending_moves, placement
 from curve_storage.mds.topology.disk_rollback import check_not_rolled_back, with_disk_age
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
@@ -287,12 +286,11 @@ class TopologyRegistry:
             for other in self._context.tables.chunkservers.values()
             if other.id != record.id and other.address == record.address
         ]
-        for start in range(0, len(former), MAX_CHANGES):
-            await self._context.state.commit(*former[start : start + MAX_CHANGES])
+        await self._context.state.commit_in_batches(former)
 
     async def update_from_heartbeat(
-        self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int, kept_ms: int = 0
-    ) -> ChunkServerRecord:
+        self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int, kept_ms: int
+    ) -> None:
         """Store a chunkserver's address, capacity, version, feature level and disk age if its heartbeat changes them.
 
         A future MDS leader needs these before it receives a heartbeat itself. Capacity changes of up to 2% are ignored.
@@ -302,26 +300,22 @@ class TopologyRegistry:
         kept_ms = with_disk_age(record, kept_ms).kept_ms
         same = same and kept_ms == record.kept_ms
         if record.confirmed and not grown and address in ("", record.address) and same:
-            return record
-        changed = msgspec.structs.replace(
-            record,
-            confirmed=True,
-            address=address or record.address,
-            capacity=capacity if grown else record.capacity,
-            version=version or record.version,
-            level=level,
-        )
+            return
         async with self._context.topology_lock:
             present = self._context.tables.chunkservers[record.id]
             changed = msgspec.structs.replace(
-                present, confirmed=True, address=changed.address, capacity=changed.capacity, version=changed.version,
-                level=level, kept_ms=kept_ms,
-            )  # fmt: skip
+                present,
+                confirmed=True,
+                address=address or record.address,
+                capacity=capacity if grown else record.capacity,
+                version=version or record.version,
+                level=level,
+                kept_ms=kept_ms,
+            )
             await self._context.state.commit(changed)
             if changed.address != record.address:
                 await self._take_address(changed)
                 self._context.on_event("chunkserver_moved", {"chunkserver": record.id, "address": changed.address})
-        return changed
 
     async def readmit(self, chunkserver: int) -> ChunkServerRecord:
         """Reactivate a chunkserver that was retired when its local pool was abandoned, and whose disk works again.
@@ -561,8 +555,7 @@ class TopologyRegistry:
             for number, members in enumerate(plan.copysets, start=1)
             if number not in present
         ]
-        for start in range(0, len(missing), MAX_CHANGES):
-            await self._context.state.commit(*missing[start : start + MAX_CHANGES])
+        await self._context.state.commit_in_batches(missing)
         pool = msgspec.structs.replace(pool, complete=True, copysets=len(plan.copysets))
         await self._context.state.commit(pool)
         self._context.on_event("pool_created", {"pool": pool.name, "id": pool.id, "copysets": pool.copysets})

@@ -31,15 +31,15 @@ async def register(
     capacity: int,
     kind: mds_pb2.PoolKind.ValueType,
     kept_ms: int,
-    timeout: float | None,
 ) -> DiskIdentity:
     """Register the disk, store the identity that the MDS assigns, and return it.
+
+    While no MDS is available, this retries indefinitely.
 
     Args:
         mark: The newest metadata version that this disk has stored.
         kind: The kind of pool that the server can serve.
         kept_ms: The disk's `MetadataVersionFile.kept_ms`.
-        timeout: Seconds to retry while no MDS is available, or None to retry indefinitely.
 
     Raises:
         FailedPrecondition: The disk belongs to another cluster.
@@ -62,14 +62,12 @@ async def register(
         level=LEVEL,
         mark=mds_pb2.MetadataMark(cluster_id=identity.cluster_id, term=mark.term, stamp=mark.stamp),
     )
-    loop = asyncio.get_running_loop()
-    deadline = None if timeout is None else loop.time() + timeout
     while True:
         try:
             reply = await mds.topology.RegisterChunkServer(request, timeout=_TIMEOUT)
             break
         except CurveError as error:
-            if not error.retryable or (deadline is not None and loop.time() >= deadline):
+            if not error.retryable:
                 raise
             log.warning("failed to register with the MDS; will retry", error=str(error))
             await asyncio.sleep(_RETRY_DELAY_SECONDS)

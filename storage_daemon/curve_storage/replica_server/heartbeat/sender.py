@@ -10,7 +10,7 @@ is dropped; the MDS repeats it if it is still needed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -159,7 +159,7 @@ class HeartbeatSender:
         self._address_book.update(reply.addresses)
         self.on_reply(reply)
         if self._mark.needs_update(reply.mark, reply.now_ms):
-            self._start(self._store_mark(reply.mark, reply.now_ms))
+            self._tasks.spawn(self._store_mark(reply.mark, reply.now_ms))
         for order in reply.orders:
             try:
                 self._execute_order(order)
@@ -247,7 +247,7 @@ class HeartbeatSender:
             return
         if order.kind == _Order.DELETE_COPYSET:
             if group in self._copysets.by_group:
-                self._start(self._removal(group))
+                self._tasks.spawn(self._removal(group))
             else:
                 self._remove(group, order.epoch)
             return
@@ -284,7 +284,7 @@ class HeartbeatSender:
                 return
         elif group not in self._copysets.damaged and group not in self._copysets.newer:
             return
-        self._start(self._removal(group))
+        self._tasks.spawn(self._removal(group))
 
     async def _removal(self, group: int) -> None:
         try:
@@ -304,6 +304,3 @@ class HeartbeatSender:
                 self._store.failed(error)
             except CurveError as error:
                 log.warning("disk housekeeping failed; will retry", error=str(error))
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks.spawn(work)

@@ -43,8 +43,7 @@ class CacheFlusher:
             self._polling = self._tasks.spawn(self._poll())
 
     def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _poll(self) -> None:

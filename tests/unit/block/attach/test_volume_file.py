@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from collections.abc import Callable
 from pathlib import Path
 
@@ -65,7 +66,7 @@ async def test_lookup_and_attributes() -> None:
     for parent, name in ((abi.ROOT_INODE, b"other"), (FILE_INODE, b"volume")):
         with pytest.raises(FileNotFoundError):
             await file.lookup(ROOT, parent, name)
-    assert (await file.getattr(ROOT, abi.ROOT_INODE)).is_directory
+    assert stat.S_ISDIR((await file.getattr(ROOT, abi.ROOT_INODE)).mode)
     assert [entry.name for entry in await file.readdir(ROOT, abi.ROOT_INODE, 1)] == [b"..", b"volume"]
 
 

@@ -26,9 +26,7 @@ async def test_written_data_reads_back_and_requests_stay_inside_chunks(fake: Fak
     await volume.write(offset, data)
     assert bytes(await volume.read(offset, len(data))) == data
     assert fake.content(offset, len(data)) == data
-    target = bytearray(MiB)
-    await volume.read_into(offset + 5, memoryview(target))
-    assert target == data[5 : MiB + 5]
+    assert bytes(await volume.read(offset + 5, MiB)) == data[5 : MiB + 5]
     assert all(m.length <= 4 * MiB and m.offset + m.length <= CHUNK_SIZE for _n, _k, m in fake.seen)
     assert {m.chunk for _n, _k, m in fake.seen} == {1, 2}
     assert volume.size == 4 * GiB and volume.epoch == 1 and volume.generation == 1 and volume.volume_id == 7

@@ -64,11 +64,6 @@ DISCARD_PREFIX: Final = PREFIX.pack(DISCARD, VERSION)
 DELETE_PREFIX: Final = PREFIX.pack(DELETE, VERSION)
 
 
-def chunk_command(prefix: bytes, meta: Buffer) -> bytes:
-    """Build the header of a WRITE, DISCARD or DELETE command from the request's packed `ChunkMeta`."""
-    return prefix + meta
-
-
 def parse_chunk_meta(header: bytes) -> ChunkMeta:
     """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))

@@ -33,7 +33,7 @@ def decode_receiver_state(data: bytes) -> ReceiverState | None:
         version, index, lacking = msgspec.msgpack.decode(data, type=tuple[int, int, bytes])
     except (msgspec.MsgspecError, ValueError):
         return None
-    return ReceiverState(index, frozenset(_unpack(lacking))) if version == _VERSION else None
+    return ReceiverState(index, frozenset(array("Q", lacking))) if version == _VERSION else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def decode_delta(data: bytes, *, where: str) -> SnapshotDelta:
     """
     try:
         _, unchanged, partial, changes = msgspec.msgpack.decode(data, type=tuple[int, bytes, bytes, bytes])
-        return SnapshotDelta(frozenset(_unpack(unchanged)), frozenset(_unpack(partial)), changes)
+        return SnapshotDelta(frozenset(array("Q", unchanged)), frozenset(array("Q", partial)), changes)
     except (msgspec.MsgspecError, ValueError) as error:
         raise Corruption(
             f"cannot decode the delta of the Raft snapshot: {error}", where=where, todo="Send the snapshot again"
@@ -70,9 +70,3 @@ def decode_delta(data: bytes, *, where: str) -> SnapshotDelta:
 
 def _pack(chunks: frozenset[int]) -> bytes:
     return array("Q", sorted(chunks)).tobytes()
-
-
-def _unpack(data: bytes) -> array[int]:
-    found = array("Q")
-    found.frombytes(data)
-    return found

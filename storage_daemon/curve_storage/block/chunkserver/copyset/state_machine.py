@@ -145,7 +145,8 @@ class Copyset:
         self.confirmed_fetches = 0
         """How many of those fetches a read barrier has followed. See `layered_read.read_view`."""
         self.payloads = ExternalPayloads(self, context.io)
-        self._checkpointing = asyncio.Lock()
+        self.checkpoint_lock = asyncio.Lock()
+        """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         self.load()
 
     def load(self) -> None:
@@ -679,7 +680,7 @@ class Copyset:
             StoreReadOnly: The file system is full.
             DiskFailed: The disk returned any other error.
         """
-        async with self._checkpointing:
+        async with self.checkpoint_lock:
             if self.chunks.removed:
                 # The replica was removed while this call waited for the lock.
                 return self._durable
@@ -769,11 +770,6 @@ class Copyset:
 
     async def restore(self) -> SnapshotSink:
         return self.context.snapshot_sink(self)
-
-    @property
-    def checkpoint_lock(self) -> asyncio.Lock:
-        """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
-        return self._checkpointing
 
 
 def _sync_chunks(path: Path, handles: list[FileHandle]) -> None:

@@ -181,12 +181,12 @@ class DiskCache:
         """Return the bytes that the cache may occupy, given its limits and the disk's free space. Raises OSError."""
         return max(0, min(self._limits.size, self.used - self._shortfall(0, self._limits.free)[0]))
 
-    def has_room(self, size: int) -> bool:
-        """Return whether the node's disk has room for `size` more bytes of staged writes. Raises OSError.
+    def has_room(self) -> bool:
+        """Return whether the node's disk has room for more staged writes. Raises OSError.
 
         Unlike cached data, they may use a part of the space that the cache leaves free (see `system.headroom`).
         """
-        return self._shortfall(size, self._limits.free * MIN_FREE / KEEP_FREE)[0] <= 0
+        return self._shortfall(0, self._limits.free * MIN_FREE / KEEP_FREE)[0] <= 0
 
     def _submit_if_idle(self, ino: int, size: int, work: Callable[[], object]) -> None:
         def done(_: object) -> None:
