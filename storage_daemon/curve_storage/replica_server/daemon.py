@@ -17,6 +17,7 @@ from typing import Any
 
 from prometheus_client.registry import Collector
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, SystemClock
 from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import Role
@@ -97,7 +98,7 @@ class ReplicaDaemon:
         self._failure_reporter: DiskFailureReporter | None = None
         self._missing = missing
         self._on_failed = on_failed
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet(self._on_task_done)
         self._stopping = False
 
     # ---- start
@@ -243,9 +244,7 @@ class ReplicaDaemon:
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until it finishes or the server stops."""
-        task = self.loop.create_task(work)
-        task.add_done_callback(self._on_task_done)
-        self._tasks.append(task)
+        self._tasks.add(self.loop.create_task(work))
 
     def publish(self, gauges: Collector) -> None:
         """Export a collector's metrics until the server stops."""
@@ -350,9 +349,7 @@ class ReplicaDaemon:
         self.status = "stopping"
         if self.failure is None:
             await self._transfer_leaderships()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel_and_wait()
         await self.closing.aclose()
         log.info("the server has stopped")
 
