@@ -73,7 +73,7 @@ def _mac_address(address: str) -> str:
 
 
 def _veth_flags(node: NodeNetwork) -> list[str] | None:
-    """Return the flags of a node's link on the bridge, or None if it has none, as when it or the cluster is stopped."""
+    """Return the flags of a node's link on the bridge, or None if the node or the cluster is stopped."""
     if NAME not in namespaces():
         return None
     links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show"]))

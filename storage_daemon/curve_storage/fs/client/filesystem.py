@@ -490,9 +490,9 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
-        """Handle FUSE_FORGET: drop what is remembered about an inode.
+        """Handle FUSE_FORGET: drop an inode's page cache version.
 
-        The page cache version is always dropped. The last written attributes are dropped if no links are left.
+        If the inode has no links left, its last written attributes are dropped too.
         """
         self._cached_versions.pop(ino, None)
         # Keep the last written attributes of a linked file, because a lookup in flight may still return older ones.
