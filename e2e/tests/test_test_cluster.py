@@ -229,6 +229,8 @@ class TestUp:
         box("node", "stop", "2")
         box("node", "start", "2")
         assert mac_addresses() == earlier
+        # An address that the bridge took from a port would change only if that port belonged to the restarted node.
+        assert earlier[0] == "02:00:0a:e8:00:01"
         eventually(lambda: boot_id(NODES[1]) != boot and ready(NODES[1]) == "True")
 
     def test_killed_kubelet_is_restarted(self) -> None:
