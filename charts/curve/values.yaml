@@ -67,9 +67,6 @@ operator:
   # A Job applies the new CRDs before each upgrade. If several releases run an operator, disable it in all but one.
   upgradeCrds: true
 
-  # The image of the storage daemons as "registry/name:tag". The default is the operator's own image.
-  daemonImage: ""
-
   replicas: 2  # One replica is the leader. Another takes over within 15 s if it fails.
   # Existing namespaces in which the operator manages clusters, in addition to the release's own. ["*"] means all
   # namespaces, and lets the operator read and write every Secret. Outside its namespaces, the operator only reads
@@ -94,7 +91,6 @@ operator:
   priorityClassName: system-cluster-critical
   podAnnotations: {}
   podLabels: {}
-  extraArgs: []
   # These are added to the container, for example for a workload identity (see docs/how-to/file-systems.md#store-data-in-s3).
   extraEnv: []
   extraVolumes: []

@@ -12,12 +12,8 @@ metadata:
   namespace: {{ $namespace }}
 data:
   dataDir: {{ $dataDir | quote }}
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ $namespace }}.curve-rollback-guard
-  labels: {{- include "curve.labels" . | nindent 4 }}
+
+{{- include "curve.boundPolicy" (dict "root" . "part" "hook" "name" (printf "%s.curve-rollback-guard" $namespace)) }}
 spec:
   failurePolicy: Ignore
   matchConstraints:
@@ -31,13 +27,4 @@ spec:
       cannot roll back {{ .Release.Name }}: csi.dataDir would change from {{ $dataDir }}, which the running keepers and
       the attached volumes use. Run `helm rollback {{ .Release.Name }} {{ .Release.Revision }} -n {{ $namespace }}` to keep
       the present revision, and see docs/how-to/upgrade.md#roll-back-an-upgrade
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: {{ $namespace }}.curve-rollback-guard
-  labels: {{- include "curve.labels" . | nindent 4 }}
-spec:
-  policyName: {{ $namespace }}.curve-rollback-guard
-  validationActions: [Deny]
 {{- end }}

@@ -7,22 +7,7 @@
        objects to check. The caller appends paramKind and the validations. */}}
 {{- define "curve.guardPolicy" }}
 {{- $release := .root.Release }}
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: {{ $release.Namespace }}.{{ .name }}
-  labels: {{- include "curve.labels" .root | nindent 4 }}
-spec:
-  policyName: {{ $release.Namespace }}.{{ .name }}
-  paramRef: {{ set .paramRef "parameterNotFoundAction" "Allow" | toJson }}
-  validationActions: [Deny]
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ $release.Namespace }}.{{ .name }}
-  labels: {{- include "curve.labels" .root | nindent 4 }}
+{{- include "curve.boundPolicy" (dict "root" .root "part" "hook" "name" (printf "%s.%s" $release.Namespace .name) "paramRef" .paramRef) }}
 spec:
   failurePolicy: Ignore
   matchConstraints:
@@ -45,7 +30,7 @@ metadata:
   name: {{ $guard }}
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "curve.labels" . | nindent 4 }}
+    {{- include "curve.hook.labels" . | nindent 4 }}
     operator.curve.io/uninstall-guard: {{ .Release.Name | quote }}
   annotations:
     # Only the hook deletes this object. Otherwise the policies would refuse an upgrade or a rollback that removes it.

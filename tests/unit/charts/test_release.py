@@ -112,7 +112,7 @@ def test_digest_pins_the_image_of_every_pod() -> None:
 def test_values_with_a_complete_reference_accept_a_digest() -> None:
     daemons, store, keeper = (f"r.example/{name}:1@{DIGEST}" for name in ("daemons", "etcd", "keeper"))
     spec = {"image": daemons, "etcd": {"image": store}}
-    values = {"operator": {"daemonImage": daemons}, "cluster": {"spec": spec}, "csi": {"keeper": {"image": keeper}}}
+    values = {"cluster": {"spec": spec}, "csi": {"keeper": {"image": keeper}}}
     objects = rendered("curve", "curve", values)
     cluster = only(objects, "CurveCluster")
     cluster["metadata"]["uid"] = "u"

@@ -1,49 +1,3 @@
-{{- /* Renders a Role or ClusterRole and its binding. Takes the root context, the kind, the account and the rules. */}}
-{{- define "curve.cluster.grant" }}
-{{- $root := index . 0 }}{{ $kind := index . 1 }}{{ $account := index . 2 }}
-{{- $metadata := dict "name" $account "namespace" $root.Release.Namespace }}
-{{- if eq $kind "ClusterRole" }}{{ $metadata = dict "name" (printf "%s.%s" $root.Release.Namespace $account) }}{{ end }}
-{{- $_ := set $metadata "labels" (include "curve.cluster.labels" $root | fromYaml) }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: {{ $kind }}
-metadata: {{- toYaml $metadata | nindent 2 }}
-rules: {{- index . 3 }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: {{ $kind }}Binding
-metadata: {{- toYaml $metadata | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $metadata.name }}}
-subjects:
-- {kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote $root.Release.Namespace }}}
-{{- end }}
-
-{{- /* The dashboard's permissions in all namespaces. Claims, their pods and their snapshots can be in any of them. */}}
-{{- define "curve.cluster.dashboardClusterRules" }}
-- {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
-- {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
-- {apiGroups: [""], resources: [events, nodes, persistentvolumeclaims, persistentvolumes, pods], verbs: [list]}
-- {apiGroups: [storage.k8s.io], resources: [csidrivers, storageclasses, volumeattachments], verbs: [list]}
-- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [list]}
-- {apiGroups: [operator.curve.io], resources: [curvesnapshotschedules], verbs: [list]}
-{{- if (.Values.cluster.spec.dashboard.actions).enabled }}
-- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [create, get, patch]}
-- {apiGroups: [""], resources: [events], verbs: [create]}
-- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [create]}
-{{- end }}
-{{- end }}
-
-{{- define "curve.cluster.dashboardRules" }}
-- {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
-- {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
-{{- end }}
-
-{{- /* What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this. */}}
-{{- define "curve.cluster.dashboardViewerRules" }}
-- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
-- {apiGroups: [operator.curve.io], resources: [curveclusters], resourceNames: [{{ quote .Values.cluster.name }}], verbs: [get]}
-{{- end }}
-
 {{- /* The operator creates the Deployment and the Service. It has no right to grant permissions or to expose them. */}}
 {{- if and .Values.cluster.enabled (.Values.cluster.spec.dashboard).enabled }}
 {{- $name := printf "%s-dashboard" .Values.cluster.name }}
@@ -57,9 +11,30 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "curve.cluster.labels" $ | nindent 4 }}
 {{- end }}
-{{- include "curve.cluster.grant" (list . "ClusterRole" $name (include "curve.cluster.dashboardClusterRules" .)) }}
-{{- include "curve.cluster.grant" (list . "Role" $name (include "curve.cluster.dashboardRules" .)) }}
-{{- include "curve.cluster.grant" (list . "ClusterRole" $viewer (include "curve.cluster.dashboardViewerRules" .)) }}
+{{- $holder := dict "root" . "part" "cluster" "account" $name }}
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s.%s" .Release.Namespace $name)) $holder) }}
+# The dashboard's permissions in all namespaces. Claims, their pods and their snapshots can be in any of them.
+rules:
+- {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+- {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
+- {apiGroups: [""], resources: [events, nodes, persistentvolumeclaims, persistentvolumes, pods], verbs: [list]}
+- {apiGroups: [storage.k8s.io], resources: [csidrivers, storageclasses, volumeattachments], verbs: [list]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [list]}
+- {apiGroups: [operator.curve.io], resources: [curvesnapshotschedules], verbs: [list]}
+{{- if (.Values.cluster.spec.dashboard.actions).enabled }}
+- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [create, get, patch]}
+- {apiGroups: [""], resources: [events], verbs: [create]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [create]}
+{{- end }}
+{{- include "curve.boundRole" (merge (dict "kind" "Role" "name" $name "namespace" .Release.Namespace) $holder) }}
+rules:
+- {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
+- {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s.%s" .Release.Namespace $viewer) "account" $viewer) $holder) }}
+# What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this.
+rules:
+- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
+- {apiGroups: [operator.curve.io], resources: [curveclusters], resourceNames: [{{ quote .Values.cluster.name }}], verbs: [get]}
 {{- $ingress := .Values.cluster.dashboardIngress }}
 {{- if $ingress.host }}
 ---

@@ -71,7 +71,7 @@ spec:
   # The operator queries /readyz to learn why a daemon is not ready, and the dashboard reads /metrics.
   - ports: [{port: http}]
     from: [{{ toJson $operator }}, {{ toJson $dashboard }}]
-  {{- include "curve.scrapers" . | trim | nindent 2 }}
+  {{- include "curve.scrapers" (list . "http") | trim | nindent 2 }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -94,34 +94,11 @@ spec:
         - {key: app.kubernetes.io/component, operator: In, values: [fs-worker, snapshotclone]}
   - ports: [{port: http}]
     from: [{{ toJson $dashboard }}]
-  {{- include "curve.scrapers" . | trim | nindent 2 }}
+  {{- include "curve.scrapers" (list . "http") | trim | nindent 2 }}
 {{- end }}
-{{- $monitor := .Values.metrics.podMonitor }}
-{{- if $monitor.enabled }}
 {{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.cluster.name }}
 {{- $stores := dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.cluster.name }}
 {{- range $suffix, $selector := dict "" $daemons "-objects" $stores }}
----
-apiVersion: monitoring.coreos.com/v1
-kind: PodMonitor
-metadata:
-  name: {{ $.Values.cluster.name }}{{ $suffix }}
-  namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "curve.cluster.labels" $ | nindent 4 }}
-    {{- with $monitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec:
-  selector:
-    matchLabels: {{- toYaml $selector | nindent 6 }}
-  podMetricsEndpoints:
-  - port: http
-    interval: {{ $monitor.interval }}
-    # The labels namespace and node of a series describe a PVC or a disk, not the pod that reports on it.
-    honorLabels: true
-    relabelings:
-    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.cluster.name }}"}
-    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
-    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
-{{- end }}
+{{- include "curve.podMonitor" (dict "root" $ "part" "cluster" "name" (print $.Values.cluster.name $suffix) "selector" (toYaml $selector) "ports" "http") }}
 {{- end }}
 {{- end }}

@@ -9,28 +9,17 @@ helm.sh/chart: {{ include "curve.chart" . }}
 app.kubernetes.io/name: curve-csi
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
+{{- /* The labels of one component's pods, which also select them. Takes the root context and the component. */ -}}
+{{- define "curve.csi.podLabels" -}}
+{{ include "curve.csi.selector" (first .) }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
 {{- /* The reference of a sidecar image. Takes a dict with "root" and "image" (registry, repository, tag, digest).
        imageRegistry overrides the image's registry. */ -}}
 {{- define "curve.csi.imageName" -}}
 {{- $registry := .root.Values.imageRegistry | default .image.registry -}}
 {{- if $registry }}{{ $registry }}/{{ end }}{{ .image.repository }}:
 {{- include "curve.tagAndDigest" (list .image.tag .image.digest) }}
-{{- end }}
-{{- define "curve.csi.podCommon" -}}
-enableServiceLinks: false
-{{- with .root.Values.imagePullSecrets }}
-imagePullSecrets: {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- with .part.priorityClassName }}
-priorityClassName: {{ . }}
-{{- end }}
-nodeSelector: {{ include "curve.nodeSelector" (list .root .part.nodeSelector) }}
-{{- with .part.tolerations }}
-tolerations: {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- with .part.affinity }}
-affinity: {{- toYaml . | nindent 2 }}
-{{- end }}
 {{- end }}
 {{- define "curve.csi.kubeletMounts" -}}
 - {name: kubelet, mountPath: {{ .Values.csi.kubeletDir }}, mountPropagation: Bidirectional}
@@ -96,10 +85,7 @@ http
   # A sidecar mostly waits. With more threads, each of its timers wakes several of them.
   - {name: GOMAXPROCS, value: "1"}
   resources: {{- toYaml $sidecar.resources | nindent 4 }}
-  securityContext:
-    allowPrivilegeEscalation: false
-    readOnlyRootFilesystem: true
-    capabilities: {drop: [ALL]}
+  securityContext: {{- include "curve.restrictedContainer" . | nindent 4 }}
   volumeMounts:
   - {name: {{ .prefix }}socket, mountPath: /csi}
 {{- end }}
@@ -138,17 +124,6 @@ http
 {{- end }}
 {{- if not $names }}{{ fail "csi.drivers.block and csi.drivers.fs are both false. Enable at least one of them" }}{{ end }}
 {{- toYaml $names }}
-{{- end }}
-
-{{- /* Like curve.scrapers, for all metrics ports of the drivers. */}}
-{{- define "curve.csi.scrapers" -}}
-{{- with .Values.networkPolicy.metricsFrom }}
-- from: {{- toYaml . | nindent 2 }}
-  ports:
-  {{- range include "curve.csi.metricsPorts" $ | splitList " " }}
-  - port: {{ . }}
-  {{- end }}
-{{- end }}
 {{- end }}
 
 {{- /* The data directory of a volume host's DaemonSet. */ -}}

@@ -11,41 +11,21 @@ metadata:
 spec:
   replicas: {{ $.Values.csi.controller.replicas }}
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" $ | nindent 6 }}
-      app.kubernetes.io/component: controller
+    matchLabels: {{- include "curve.csi.podLabels" (list $ "controller") | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "curve.csi.selector" $ | nindent 8 }}
-        app.kubernetes.io/component: controller
+      labels: {{- include "curve.csi.podLabels" (list $ "controller") | nindent 8 }}
       {{- with $.Values.csi.controller.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       serviceAccountName: curve-csi-controller
-      {{- include "curve.csi.podCommon" (dict "root" $ "part" (omit $.Values.csi.controller "affinity")) | nindent 6 }}
-      affinity:
-        {{- if $.Values.csi.controller.affinity }}
-        {{- toYaml $.Values.csi.controller.affinity | nindent 8 }}
-        {{- else }}
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "curve.csi.selector" $ | nindent 18 }}
-                  app.kubernetes.io/component: controller
-        {{- end }}
+      {{- $peers := include "curve.csi.podLabels" (list $ "controller") }}
+      {{- include "curve.podCommon" (dict "root" $ "part" $.Values.csi.controller "avoid" $peers) | nindent 6 }}
       # All containers run as the same user, because only the socket's owner can use it.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
+        {{- include "curve.nonRootPod" . | nindent 8 }}
         fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
       containers:
       - name: driver
         image: {{ include "curve.image" $ }}
@@ -70,24 +50,9 @@ spec:
         {{- end }}
         ports:
         - {name: http, containerPort: {{ $.Values.csi.controller.httpPort }}}
-        startupProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 1
-          failureThreshold: 300
-        livenessProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 10
-          timeoutSeconds: 5
-          failureThreshold: 6
-        readinessProbe:
-          httpGet: {path: /readyz, port: http}
-          periodSeconds: 5
-          timeoutSeconds: 5
+        {{- include "curve.probes" (dict "startupSeconds" 300 "readinessPeriod" 5) | nindent 8 }}
         resources: {{- toYaml $.Values.csi.controller.resources | nindent 10 }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
-          capabilities: {drop: [ALL]}
+        securityContext: {{- include "curve.restrictedContainer" . | nindent 10 }}
         volumeMounts:
         - {name: socket, mountPath: /csi}
         {{- if eq (len $drivers) 2 }}
@@ -152,10 +117,7 @@ spec:
           periodSeconds: 5
           timeoutSeconds: 5
         resources: {{- toYaml $metadata.resources | nindent 10 }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
-          capabilities: {drop: [ALL]}
+        securityContext: {{- include "curve.restrictedContainer" . | nindent 10 }}
         volumeMounts:
         - {name: socket, mountPath: /csi}
         - {name: metadata-tls, mountPath: /etc/tls, readOnly: true}
@@ -189,8 +151,6 @@ metadata:
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" $ | nindent 6 }}
-      app.kubernetes.io/component: controller
+    matchLabels: {{- include "curve.csi.podLabels" (list $ "controller") | nindent 6 }}
 {{- end }}
 {{- end }}

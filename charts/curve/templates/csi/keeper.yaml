@@ -9,21 +9,17 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: keeper
+    matchLabels: {{- include "curve.csi.podLabels" (list . "keeper") | nindent 6 }}
   updateStrategy: {type: OnDelete}
   template:
     metadata:
-      labels:
-        {{- include "curve.csi.selector" . | nindent 8 }}
-        app.kubernetes.io/component: keeper
+      labels: {{- include "curve.csi.podLabels" (list . "keeper") | nindent 8 }}
       {{- with .Values.csi.keeper.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       automountServiceAccountToken: false
-      {{- include "curve.csi.podCommon" (dict "root" . "part" .Values.csi.keeper) | nindent 6 }}
+      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.keeper) | nindent 6 }}
       terminationGracePeriodSeconds: 5
       containers:
       - name: keeper
@@ -55,9 +51,7 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: keeper
+    matchLabels: {{- include "curve.csi.podLabels" (list . "keeper") | nindent 6 }}
   policyTypes: [Ingress, Egress]
 ---
 # Only metrics scrapers and the dashboard may connect, apart from the kubelet, which always can.
@@ -82,31 +76,8 @@ spec:
           app.kubernetes.io/name: curve
           app.kubernetes.io/instance: {{ .Values.cluster.name | quote }}
           app.kubernetes.io/component: dashboard
-  {{- include "curve.csi.scrapers" . | trim | nindent 2 }}
+  {{- include "curve.scrapers" (list . (include "curve.csi.metricsPorts" .)) | trim | nindent 2 }}
 {{- end }}
-{{- if .Values.metrics.podMonitor.enabled }}
----
-apiVersion: monitoring.coreos.com/v1
-kind: PodMonitor
-metadata:
-  name: curve-csi
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "curve.csi.labels" . | nindent 4 }}
-    {{- with .Values.metrics.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec:
-  selector:
-    matchLabels: {{- include "curve.csi.selector" . | nindent 6 }}
-  podMetricsEndpoints:
-  {{- range include "curve.csi.metricsPorts" . | splitList " " }}
-  - port: {{ . }}
-    interval: {{ $.Values.metrics.podMonitor.interval }}
-    # The label namespace of a series describes a PVC, not the pod that reports on it.
-    honorLabels: true
-    relabelings:
-    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.cluster.name }}"}
-    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
-    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
-  {{- end }}
-{{- end }}
+{{- $ports := include "curve.csi.metricsPorts" . }}
+{{- include "curve.podMonitor" (dict "root" . "part" "csi" "name" "curve-csi" "selector" (include "curve.csi.selector" .) "ports" $ports) }}
 {{- end }}

@@ -10,21 +10,17 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
+    matchLabels: {{- include "curve.csi.podLabels" (list . "node") | nindent 6 }}
   updateStrategy: {{- toYaml .Values.csi.node.updateStrategy | nindent 4 }}
   template:
     metadata:
-      labels:
-        {{- include "curve.csi.selector" . | nindent 8 }}
-        app.kubernetes.io/component: node
+      labels: {{- include "curve.csi.podLabels" (list . "node") | nindent 8 }}
       {{- with .Values.csi.node.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       serviceAccountName: curve-csi-node
-      {{- include "curve.csi.podCommon" (dict "root" . "part" .Values.csi.node) | nindent 6 }}
+      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.node) | nindent 6 }}
       containers:
       - name: driver
         image: {{ include "curve.image" . }}
@@ -62,19 +58,7 @@ spec:
         {{- if $drivers.block }}
         - {name: ownership, containerPort: {{ add .Values.csi.node.httpPort 2 }}}
         {{- end }}
-        startupProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 1
-          failureThreshold: 300
-        livenessProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 10
-          timeoutSeconds: 5
-          failureThreshold: 6
-        readinessProbe:
-          httpGet: {path: /readyz, port: http}
-          periodSeconds: 5
-          timeoutSeconds: 5
+        {{- include "curve.probes" (dict "startupSeconds" 300 "readinessPeriod" 5) | nindent 8 }}
         resources: {{- toYaml .Values.csi.node.resources | nindent 10 }}
         securityContext:
           privileged: true

@@ -10,9 +10,7 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   internalTrafficPolicy: Local
-  selector:
-    {{- include "curve.csi.selector" . | nindent 4 }}
-    app.kubernetes.io/component: node
+  selector: {{- include "curve.csi.podLabels" (list . "node") | nindent 4 }}
   ports:
   - {name: ownership, port: 80, targetPort: ownership}
 {{- if .Values.networkPolicy.enabled }}
@@ -25,9 +23,7 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
+    matchLabels: {{- include "curve.csi.podLabels" (list . "node") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
   - from:

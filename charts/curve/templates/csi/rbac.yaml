@@ -29,12 +29,9 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 {{- end }}
 {{- if .Values.csi.rbac.create }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ .Release.Namespace }}-curve-csi-controller
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+{{- $controller := dict "root" . "part" "csi" "account" "curve-csi-controller" }}
+{{- $node := dict "root" . "part" "csi" "account" "curve-csi-node" }}
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s-curve-csi-controller" .Release.Namespace)) $controller) }}
 rules:
 - apiGroups: [""]
   resources: [persistentvolumes]
@@ -112,28 +109,8 @@ rules:
   resources: [leases]
   verbs: [list]
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ .Release.Namespace }}-curve-csi-controller
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: {{ .Release.Namespace }}-curve-csi-controller
-subjects:
-- kind: ServiceAccount
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
----
+{{- include "curve.boundRole" (merge (dict "kind" "Role" "name" "curve-csi-controller" "namespace" .Release.Namespace) $controller) }}
 # The sidecars need this for leader election and for publishing capacity, and the driver for replications.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
 rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
@@ -155,28 +132,8 @@ rules:
   resources: [replicasets, deployments]
   verbs: [get]
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: curve-csi-controller
-subjects:
-- kind: ServiceAccount
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
----
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s-curve-csi-node" .Release.Namespace)) $node) }}
 # The node plugin reads its node's zone, and requests its node's certificate.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ .Release.Namespace }}-curve-csi-node
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
 rules:
 - apiGroups: [""]
   resources: [nodes]
@@ -190,19 +147,5 @@ rules:
   resources: [tokenreviews]
   verbs: [create]
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ .Release.Namespace }}-curve-csi-node
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: {{ .Release.Namespace }}-curve-csi-node
-subjects:
-- kind: ServiceAccount
-  name: curve-csi-node
-  namespace: {{ .Release.Namespace }}
 {{- end }}
 {{- end }}

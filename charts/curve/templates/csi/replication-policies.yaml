@@ -1,13 +1,9 @@
 {{- /* Kubernetes binds and deletes PVCs without asking a CSI driver, so only the API server can refuse that. It checks
        each request against each CurveReplication of the release, which a policy receives as `params`. */}}
-{{- $version := include "curve.admissionPolicyVersion" . }}
-{{- if and .Values.csi.enabled .Values.deletionProtection.enabled $version }}
+{{- if and .Values.csi.enabled .Values.deletionProtection.enabled (include "curve.admissionPolicyVersion" .) }}
 {{- $prefix := printf "%s-curve-replicated-pvc" .Release.Namespace }}
-apiVersion: admissionregistration.k8s.io/{{ $version }}
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ $prefix }}-binding
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+{{- $policy := dict "root" . "part" "csi" "paramRef" (dict "namespace" .Release.Namespace "selector" dict) }}
+{{- include "curve.boundPolicy" (merge (dict "name" (print $prefix "-binding")) $policy) }}
 spec:
   # With Fail, no PVC of any driver could be bound while the CRD is missing.
   failurePolicy: Ignore
@@ -52,12 +48,8 @@ spec:
     messageExpression: >-
       'cannot bind the PVC ' + variables.claim.namespace + '/' + variables.claim.name + ' to this PersistentVolume: it '
       + 'waits for the data of the CurveReplication ' + params.metadata.name + '. See `kubectl curve replication status`'
----
-apiVersion: admissionregistration.k8s.io/{{ $version }}
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ $prefix }}-deletion
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+
+{{- include "curve.boundPolicy" (merge (dict "name" (print $prefix "-deletion")) $policy) }}
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: operator.curve.io/v1, kind: CurveReplication}
@@ -77,16 +69,4 @@ spec:
       + params.metadata.name + ' would lose it too. To move the application, first run `kubectl curve replication demote '
       + params.metadata.name + '`. To give up the data, run: kubectl annotate pvc ' + oldObject.metadata.name
       + ' -n ' + request.namespace + ' operator.curve.io/confirm-deletion=' + oldObject.metadata.name
-{{- range list "binding" "deletion" }}
----
-apiVersion: admissionregistration.k8s.io/{{ $version }}
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: {{ $prefix }}-{{ . }}
-  labels: {{- include "curve.csi.labels" $ | nindent 4 }}
-spec:
-  policyName: {{ $prefix }}-{{ . }}
-  paramRef: {namespace: {{ $.Release.Namespace }}, selector: {}, parameterNotFoundAction: Allow}
-  validationActions: [Deny]
-{{- end }}
 {{- end }}

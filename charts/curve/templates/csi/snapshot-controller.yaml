@@ -13,22 +13,14 @@ metadata:
 spec:
   replicas: {{ $controller.replicas }}
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: snapshot-controller
+    matchLabels: {{- include "curve.csi.podLabels" (list . "snapshot-controller") | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "curve.csi.selector" . | nindent 8 }}
-        app.kubernetes.io/component: snapshot-controller
+      labels: {{- include "curve.csi.podLabels" (list . "snapshot-controller") | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      {{- include "curve.csi.podCommon" (dict "root" . "part" (omit .Values.csi.controller "affinity")) | nindent 6 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "curve.podCommon" (dict "root" . "part" (omit .Values.csi.controller "affinity")) | nindent 6 }}
+      securityContext: {{- include "curve.nonRootPod" . | nindent 8 }}
       containers:
       - name: snapshot-controller
         image: {{ include "curve.csi.imageName" (dict "root" . "image" $controller.image) }}
@@ -48,10 +40,7 @@ spec:
         {{- end }}
         env: [{name: GOMAXPROCS, value: "1"}]
         resources: {{- toYaml $controller.resources | nindent 10 }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
-          capabilities: {drop: [ALL]}
+        securityContext: {{- include "curve.restrictedContainer" . | nindent 10 }}
 {{- if .Values.csi.serviceAccount.create }}
 ---
 apiVersion: v1
@@ -62,12 +51,8 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 {{- end }}
 {{- if .Values.csi.rbac.create }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ .Release.Namespace }}-{{ $name }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+{{- $holder := dict "root" . "part" "csi" "account" $name }}
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s-%s" .Release.Namespace $name)) $holder) }}
 rules:
 - apiGroups: [""]
   resources: [persistentvolumes, persistentvolumeclaims]
@@ -90,36 +75,11 @@ rules:
   resources: [volume{{ . }}s/status, volume{{ . }}contents/status]
   verbs: [patch, update]
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ .Release.Namespace }}-{{ $name }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ $name }}}
-subjects:
-- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+{{- include "curve.boundRole" (merge (dict "kind" "Role" "name" $name "namespace" .Release.Namespace) $holder) }}
 rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, create, update]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.csi.labels" . | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
-subjects:
-- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
 {{- end }}
 {{- end }}
 {{- end }}

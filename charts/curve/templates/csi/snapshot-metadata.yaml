@@ -20,9 +20,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
-  selector:
-    {{- include "curve.csi.selector" . | nindent 4 }}
-    app.kubernetes.io/component: controller
+  selector: {{- include "curve.csi.podLabels" (list . "controller") | nindent 4 }}
   ports:
   - {name: metadata, port: 9820, targetPort: metadata}
 {{- /* An empty `from` would admit everyone. */}}
@@ -36,9 +34,7 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: controller
+    matchLabels: {{- include "curve.csi.podLabels" (list . "controller") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
   - from: {{- toYaml $metadata.clientsFrom | nindent 4 }}

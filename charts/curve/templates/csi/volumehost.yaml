@@ -33,15 +33,11 @@ metadata:
   labels: {{- include "curve.csi.labels" . | nindent 4 }}
 spec:
   selector:
-    matchLabels:
-      {{- include "curve.csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: volumehost
+    matchLabels: {{- include "curve.csi.podLabels" (list . "volumehost") | nindent 6 }}
   updateStrategy: {{- toYaml $strategy | nindent 4 }}
   template:
     metadata:
-      labels:
-        {{- include "curve.csi.selector" . | nindent 8 }}
-        app.kubernetes.io/component: volumehost
+      labels: {{- include "curve.csi.podLabels" (list . "volumehost") | nindent 8 }}
       annotations:
         checksum/config: {{ toYaml $config | sha256sum }}
         {{- with .Values.csi.volumehost.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
@@ -50,7 +46,7 @@ spec:
       serviceAccountName: {{ . }}
       {{- end }}
       automountServiceAccountToken: false
-      {{- include "curve.csi.podCommon" (dict "root" . "part" .Values.csi.volumehost) | nindent 6 }}
+      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.volumehost) | nindent 6 }}
       # The volume host must see the processes that hold a volume's device or mount.
       hostPID: true
       terminationGracePeriodSeconds: {{ add 30 (int ($config.hand_over | default 0)) }}
@@ -73,19 +69,7 @@ spec:
         {{- with .Values.csi.volumehost.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ .Values.csi.volumehost.httpPort }}}
-        startupProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 1
-          failureThreshold: 120
-        livenessProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 10
-          timeoutSeconds: 5
-          failureThreshold: 6
-        readinessProbe:
-          httpGet: {path: /readyz, port: http}
-          periodSeconds: 3
-          timeoutSeconds: 5
+        {{- include "curve.probes" (dict "startupSeconds" 120 "readinessPeriod" 3) | nindent 8 }}
         {{- $memory := printf "%dMi" (add 128 (mul 64 (int .Values.csi.volumehost.expectedVolumes))) }}
         {{- $resources := deepCopy (.Values.csi.volumehost.resources | default dict) }}
         resources: {{- toYaml (merge $resources (dict "requests" (dict "memory" $memory))) | nindent 10 }}

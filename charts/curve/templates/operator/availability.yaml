@@ -30,28 +30,7 @@ spec:
     from:
     - podSelector:
         matchLabels: {app.kubernetes.io/name: curve, app.kubernetes.io/component: dashboard}
-  {{- include "curve.scrapers" . | trim | nindent 2 }}
+  {{- include "curve.scrapers" (list . "http") | trim | nindent 2 }}
 {{- end }}
-{{- $monitor := .Values.metrics.podMonitor }}
-{{- if $monitor.enabled }}
----
-apiVersion: monitoring.coreos.com/v1
-kind: PodMonitor
-metadata:
-  name: curve-operator
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "curve.operator.labels" . | nindent 4 }}
-    {{- with $monitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec:
-  selector:
-    matchLabels: {{- include "curve.operator.selector" . | nindent 6 }}
-  podMetricsEndpoints:
-  - port: http
-    interval: {{ $monitor.interval }}
-    honorLabels: true
-    relabelings:
-    - {targetLabel: component, replacement: operator}
-    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
-{{- end }}
+{{- include "curve.podMonitor" (dict "root" . "part" "operator" "name" "curve-operator" "selector" (include "curve.operator.selector" .) "ports" "http") }}
 {{- end }}

@@ -19,18 +19,8 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: {{ include "curve.operator.serviceAccount" . }}
-      enableServiceLinks: false
-      {{- with .Values.operator.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "curve.podCommon" (dict "root" . "part" .Values.operator "avoid" (include "curve.operator.selector" .)) | nindent 6 }}
+      securityContext: {{- include "curve.nonRootPod" . | nindent 8 }}
       terminationGracePeriodSeconds: 20
       containers:
       - name: operator
@@ -47,37 +37,19 @@ spec:
         {{- if .Values.operator.snapshotSchedules.enabled }}
         - --snapshot-schedules
         {{- end }}
-        {{- range .Values.operator.extraArgs }}
-        - {{ . | quote }}
-        {{- end }}
         env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
         - name: POD_NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
         - name: CURVE_IMAGE
-          value: {{ .Values.operator.daemonImage | default (include "curve.image" .) | quote }}
+          value: {{ include "curve.image" . | quote }}
         {{- with .Values.operator.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ .Values.operator.httpPort }}}
-        startupProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 1
-          failureThreshold: 60
-        livenessProbe:
-          httpGet: {path: /healthz, port: http}
-          periodSeconds: 10
-          timeoutSeconds: 5
-          failureThreshold: 6
-        readinessProbe:
-          httpGet: {path: /readyz, port: http}
-          periodSeconds: 5
-          timeoutSeconds: 5
+        {{- include "curve.probes" (dict "startupSeconds" 60 "readinessPeriod" 5) | nindent 8 }}
         resources: {{- toYaml .Values.operator.resources | nindent 10 }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
-          capabilities: {drop: [ALL]}
+        securityContext: {{- include "curve.restrictedContainer" . | nindent 10 }}
         volumeMounts:
         - {name: tmp, mountPath: /tmp}
         {{- with .Values.operator.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
@@ -86,20 +58,4 @@ spec:
       - name: tmp
         emptyDir: {medium: Memory, sizeLimit: 16Mi}
       {{- with .Values.operator.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
-      nodeSelector: {{ include "curve.nodeSelector" (list . .Values.operator.nodeSelector) }}
-      {{- with .Values.operator.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      affinity:
-        {{- if .Values.operator.affinity }}
-        {{- toYaml .Values.operator.affinity | nindent 8 }}
-        {{- else }}
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "curve.operator.selector" . | nindent 18 }}
-        {{- end }}
 {{- end }}

@@ -1,15 +1,10 @@
 {{- if .Values.operator.enabled }}
 {{- $served := include "curve.operator.namespaces" . | splitList "," | compact }}
-{{- $offered := include "curve.admissionPolicyVersion" . }}
-{{- if and .Values.deletionProtection.enabled $offered }}
+{{- if and .Values.deletionProtection.enabled (include "curve.admissionPolicyVersion" .) }}
+{{- include "curve.boundPolicy" (dict "root" . "part" "operator" "name" (printf "%s-curve-deletion" .Release.Namespace)) }}
 # The API server refuses to delete a cluster with volumes or a file system in use, so an accidental deletion does not
 # even set a deletionTimestamp. The operator's finalizer is the fallback for API servers without admission policies, and
 # for volumes that are too new to appear in the status.
-apiVersion: admissionregistration.k8s.io/{{ $offered }}
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ .Release.Namespace }}-curve-deletion
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -50,24 +45,12 @@ spec:
   - expression: variables.inUse == '' || variables.confirmed
     message: the file system is in use
     messageExpression: string(variables.inUse) + variables.confirm
----
-apiVersion: admissionregistration.k8s.io/{{ $offered }}
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: {{ .Release.Namespace }}-curve-deletion
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
-spec:
-  policyName: {{ .Release.Namespace }}-curve-deletion
-  validationActions: [Deny]
-{{- $name := printf "%s-curve-namespace" .Release.Namespace }}
----
+
+{{- /* Without a namespace, paramRef selects the objects in the request's namespace, which is the one being deleted. */}}
+{{- $clusters := dict "selector" dict }}
+{{- include "curve.boundPolicy" (dict "root" . "part" "operator" "name" (printf "%s-curve-namespace" .Release.Namespace) "paramRef" $clusters) }}
 # Deleting a namespace deletes its daemons and Secrets regardless of finalizers. This policy therefore checks each
 # cluster in the namespace, which it receives as a parameter.
-apiVersion: admissionregistration.k8s.io/{{ $offered }}
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: {{ $name }}
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
 spec:
   # With Fail, no namespace could be deleted while the CRD of this kind is missing.
   failurePolicy: Ignore
@@ -101,16 +84,5 @@ spec:
       'CurveCluster ' + params.metadata.name + ' in this namespace has ' + string(variables.volumes) + ' volume(s) and '
       + string(variables.filesystems) + ' file system(s) in use. Delete them first, or lose them: kubectl annotate curvecluster '
       + params.metadata.name + ' -n ' + params.metadata.namespace + ' operator.curve.io/confirm-deletion=' + params.metadata.name
----
-apiVersion: admissionregistration.k8s.io/{{ $offered }}
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: {{ $name }}
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
-spec:
-  policyName: {{ $name }}
-  # Without a namespace, paramRef selects the objects in the request's namespace, which is the one being deleted.
-  paramRef: {selector: {}, parameterNotFoundAction: Allow}
-  validationActions: [Deny]
 {{- end }}
 {{- end }}

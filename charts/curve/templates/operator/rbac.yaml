@@ -44,13 +44,10 @@ metadata:
   resources: [events]
   verbs: [create, patch]
 ` }}
----
+{{- $holder := dict "root" . "part" "operator" "account" (include "curve.operator.serviceAccount" .) }}
+{{- $uniqueName := printf "%s-curve-operator" .Release.Namespace }}
+{{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" $uniqueName) $holder) }}
 # Cluster-scoped resources: the nodes for placing disks, and the PersistentVolumes that block the deletion of a cluster.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ .Release.Namespace }}-curve-operator
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
 rules:
 - apiGroups: [""]
   resources: [nodes, persistentvolumes]
@@ -99,27 +96,7 @@ rules:
   verbs: [get, list, watch]
 {{ $rules | trim }}
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ .Release.Namespace }}-curve-operator
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: {{ .Release.Namespace }}-curve-operator
-subjects:
-- kind: ServiceAccount
-  name: {{ include "curve.operator.serviceAccount" . }}
-  namespace: {{ .Release.Namespace }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: curve-operator
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+{{- include "curve.boundRole" (merge (dict "kind" "Role" "name" "curve-operator" "namespace" .Release.Namespace) $holder) }}
 rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
@@ -127,46 +104,10 @@ rules:
 {{- if $served }}
 {{ $rules | trim }}
 {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: curve-operator
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve.operator.labels" . | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: curve-operator
-subjects:
-- kind: ServiceAccount
-  name: {{ include "curve.operator.serviceAccount" . }}
-  namespace: {{ .Release.Namespace }}
 {{- range without $served .Release.Namespace }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $.Release.Namespace }}-curve-operator
-  namespace: {{ . | quote }}
-  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
+{{- include "curve.boundRole" (merge (dict "kind" "Role" "name" $uniqueName "namespace" .) $holder) }}
 rules:
 {{ $rules | trim }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $.Release.Namespace }}-curve-operator
-  namespace: {{ . | quote }}
-  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: {{ $.Release.Namespace }}-curve-operator
-subjects:
-- kind: ServiceAccount
-  name: {{ include "curve.operator.serviceAccount" $ }}
-  namespace: {{ $.Release.Namespace }}
 {{- end }}
 ---
 # Users who can view a namespace can also view its clusters.

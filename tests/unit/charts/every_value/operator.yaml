@@ -1,6 +1,5 @@
 # Each YAML document is one test case. Together they set every value below `operator` to something other than its default.
 # A value that would hide the effect of other values is set in a later document.
-daemonImage: daemons.example.com/daemons:3
 replicas: 3
 extraEnv: [{name: AWS_ROLE_ARN, value: role}]
 extraVolumes: [{name: identity, secret: {secretName: identity}}]
@@ -19,7 +18,6 @@ affinity:
 priorityClassName: operator-class
 podAnnotations: {example.com/note: annotated}
 podLabels: {example.com/mark: labelled}
-extraArgs: ["--identity=someone"]
 serviceAccount: {name: made-by-hand, annotations: {example.com/role: given}}
 ---
 serviceAccount: {create: false}
