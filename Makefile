@@ -35,7 +35,7 @@ proto: setup ## Regenerate the protobuf modules
 	python storage_daemon/curve_storage/proto/generate.py
 
 crds: setup ## Regenerate the CRDs and the chart schema from the operator's models
-	python -m curve_operator.codegen.crd
+	python -m scripts.crds
 
 docs: setup ## Regenerate the reference pages, the runbooks, the alert rules and the performance chart
 	python docs/generate.py

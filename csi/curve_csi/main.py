@@ -130,7 +130,7 @@ class Driver:
 
     async def _register(self, options: Options) -> None:
         """Offer one driver to the kubelet in each registration directory."""
-        seen = options.kubelet_endpoint or str(options.kubelet / "plugins" / options.driver / "csi.sock")
+        seen = str(options.kubelet / "plugins" / options.driver / "csi.sock")
         registrations = [Registration(directory, options.driver, seen) for directory in options.registration]
         self._registrations += registrations
         for registration in registrations:

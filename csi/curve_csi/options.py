@@ -31,7 +31,6 @@ class Options:
     trim_state: Path = Path("/var/lib/curve/trim.json")
     registration: tuple[Path, ...] = ()
     kubelet: Path = Path("/var/lib/kubelet")
-    kubelet_endpoint: str = ""
     signer: str = ""
     certificate: Path = Path("/var/lib/curve/certificate")
     publish: bool = False
@@ -47,7 +46,7 @@ class Options:
         """Return the options of each driver that the process serves, with its own kind, name and endpoint."""
         if not self.fs_endpoint:
             return [self]
-        return [self, replace(self, kind="fs", driver=self.fs_driver, endpoint=self.fs_endpoint, kubelet_endpoint="")]
+        return [self, replace(self, kind="fs", driver=self.fs_driver, endpoint=self.fs_endpoint)]
 
 
 def parse(arguments: list[str]) -> Options:
@@ -95,7 +94,6 @@ def parse(arguments: list[str]) -> Options:
         "--trim-state", type=Path, default=Options.trim_state, help="file for the progress of trims (block node)"
     )
     parser.add_argument("--kubelet-dir", type=Path, default=Options.kubelet)
-    parser.add_argument("--kubelet-endpoint", default="", help="the CSI socket's path as the kubelet sees it")
     parser.add_argument(
         "--certificate-signer",
         default="",
@@ -158,7 +156,6 @@ def parse(arguments: list[str]) -> Options:
         trim_state=found.trim_state,
         registration=tuple(found.registration_dir),
         kubelet=found.kubelet_dir,
-        kubelet_endpoint=found.kubelet_endpoint,
         signer=found.certificate_signer,
         certificate=found.certificate_dir,
         publish=found.publish_to_nodes,

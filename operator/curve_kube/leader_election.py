@@ -7,16 +7,14 @@ been unchanged, and the leader stops acting before any candidate can consider th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Protocol
 
+from curve_kube.client import Manifest, RestClient
 from curve_storage.clock import Clock
 from curve_storage.errors import Aborted, AlreadyExists, CurveError
 from curve_storage.telemetry import logs
 
-Manifest = dict[str, Any]
 API = "coordination.k8s.io/v1"
 
 LEASE_DURATION = 15.0
@@ -33,14 +31,6 @@ It must be less than LEASE_DURATION.
 """
 
 log = logs.get("curve_kube.leader_election")
-
-
-class LeaseApi(Protocol):
-    """The part of the Kubernetes client that leader election uses."""
-
-    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None: ...
-    async def create(self, manifest: Manifest) -> Manifest: ...
-    async def replace(self, manifest: Manifest) -> Manifest: ...
 
 
 @dataclass
@@ -76,8 +66,20 @@ def decide(
 class LeaderElector:
     """One process's participation in the leader election."""
 
-    def __init__(self, api: LeaseApi, clock: Clock, *, name: str, namespace: str, identity: str) -> None:
+    def __init__(
+        self,
+        api: RestClient,
+        clock: Clock,
+        *,
+        name: str,
+        namespace: str,
+        identity: str,
+        write_timeout: float | None = None,
+    ) -> None:
+        """`write_timeout` is the seconds to wait for the reply to a write. The default is the client's read timeout."""
         self._api = api
+        self._write_timeout = write_timeout
+        self._leases = f"/apis/{API}/namespaces/{namespace}/leases"
         self._clock = clock
         self._name = name
         self._namespace = namespace
@@ -92,16 +94,16 @@ class LeaderElector:
     async def try_acquire_or_renew(self) -> bool:
         """Try once to acquire or renew the Lease. Return False if another process holds it or won the race."""
         sent = self._clock.monotonic()
-        lease = await self._api.get(API, "Lease", self._name, self._namespace)
+        lease = await self._api.get(f"{self._leases}/{self._name}")
         step, self._observed = decide(lease, self._identity, self._observed, self._clock.monotonic())
         if step == "wait":
             return False
         try:
             if step == "create":
-                await self._api.create(self._manifest(None))
+                await self._api.call("POST", self._leases, self._manifest(None), read_timeout=self._write_timeout)
             else:
                 assert lease is not None
-                await self._api.replace(self._manifest(lease, transition=step == "take"))
+                await self._replace(self._manifest(lease, transition=step == "take"))
         except (Aborted, AlreadyExists):
             return False
         self._renewed = sent
@@ -125,8 +127,8 @@ class LeaderElector:
                 log.warning("failed to acquire the leader Lease; retrying", error=str(error))
             await asyncio.sleep(RENEW_INTERVAL)
 
-    async def keep_renewing(self, lost: Callable[[], None]) -> None:
-        """Renew the Lease until cancelled, and call `lost` as soon as another process may consider it expired."""
+    async def keep_renewing(self) -> None:
+        """Renew the Lease until cancelled, and return as soon as another process may consider it expired."""
         while True:
             await asyncio.sleep(RENEW_INTERVAL)
             try:
@@ -143,7 +145,6 @@ class LeaderElector:
             if not self.is_leader():
                 break
         log.error("lost the leader Lease; stopping", identity=self._identity)
-        lost()
 
     async def release(self) -> None:
         """Release the Lease, so that a standby does not have to wait for it to expire."""
@@ -151,12 +152,15 @@ class LeaderElector:
             return
         self._renewed = None
         try:
-            lease = await self._api.get(API, "Lease", self._name, self._namespace)
+            lease = await self._api.get(f"{self._leases}/{self._name}")
             if lease and (lease.get("spec") or {}).get("holderIdentity") == self._identity:
                 lease["spec"]["holderIdentity"] = ""
-                await self._api.replace(lease)
+                await self._replace(lease)
         except CurveError as error:
             log.warning("failed to release the leader Lease; a standby takes over when it expires", error=str(error))
+
+    async def _replace(self, lease: Manifest) -> None:
+        await self._api.call("PUT", f"{self._leases}/{self._name}", lease, read_timeout=self._write_timeout)
 
     def _manifest(self, lease: Manifest | None, *, transition: bool = False) -> Manifest:
         now = datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -16,6 +16,7 @@ from curve_kubectl import bench, dashboard, options, preflight, probe_pod, repli
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_kubectl.migrate.command import migrate_claims
+from curve_kubectl.options import OutputOption
 from curve_operator import inventory
 from curve_storage.cli import diagnosis, exits, key_generation
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
@@ -38,7 +39,6 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )
 
-OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)]
 ImageOption = Annotated[str, typer.Option(help="The Curve image. Default: the installed one.", show_default=False)]
 PullSecretOption = Annotated[list[str] | None, typer.Option(help="A Secret for pulling the image. Repeatable.")]
 StartOption = Annotated[float, typer.Option("--timeout", min=0, help="Seconds to wait for a pod to start.")]

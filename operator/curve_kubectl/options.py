@@ -1,12 +1,16 @@
-"""The options that choose the cluster. As with kubectl, they may appear anywhere on the command line."""
+"""The options that commands share. As with kubectl, those that choose the cluster may appear anywhere."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Annotated
+
+import typer
 
 from curve_kubectl.client import Kubectl
+from curve_storage.cli.output import Format
 from curve_storage.errors import InvalidArgument
 
 OPTIONS = {
@@ -21,6 +25,7 @@ OPTIONS = {
     ("--on-node",): "Run a `curve` command in this node's volume host, instead of the CSI controller.",
 }
 _CLAIM_COMMANDS = ("explain", "bench", "migrate", "protection", "restore", "trash")
+OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)]
 
 
 @dataclass(frozen=True)

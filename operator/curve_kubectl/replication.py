@@ -20,6 +20,7 @@ from curve_kube.replication import Action, ClaimStatus, Request, SiteStatus
 from curve_kubectl import claim_backups, restore
 from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
+from curve_kubectl.options import OutputOption
 from curve_operator import names
 from curve_storage.cli.output import Column, Format, show, table
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
@@ -267,9 +268,7 @@ def _render_status(out: Console, resources: Sequence[Mapping[str, Any]]) -> None
 def show_status(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="Show only this CurveReplication.")] = "",
-    output: Annotated[
-        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
-    ] = Format.TABLE,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """Show this site's role, and the time to which a failover would return each PVC."""
     resources = context.obj.get(_RESOURCE, *([name] if name else []))

@@ -19,6 +19,7 @@ import typer
 from curve_kubectl import claim_backups
 from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time, printable
 from curve_kubectl.client import Curve, Kubectl
+from curve_kubectl.options import OutputOption
 from curve_operator import inventory
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
@@ -334,9 +335,7 @@ def restore_claims(
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be restored.")] = False,
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for the data.")] = 86400.0,
-    output: Annotated[
-        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
-    ] = Format.TABLE,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """Restore the PVCs of a namespace from their latest backups, and wait until they are bound.
 

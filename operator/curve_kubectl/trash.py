@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from curve_kubectl.client import Curve, Kubectl
+from curve_kubectl.options import OutputOption
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
@@ -152,9 +153,7 @@ def _in_controller(kubectl: Kubectl) -> Curve:
 @app.command("list")
 def list_claims(
     context: typer.Context,
-    output: Annotated[
-        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
-    ] = Format.TABLE,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """List the deleted block PVCs of a namespace that can be restored, oldest first."""
     namespace = context.obj.for_claims().namespace

@@ -9,8 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api import kinds
-from curve_operator.codegen import crd
+from curve_operator.api import crd, kinds
 from curve_operator.kube.client import KubeClient, connect
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
 

@@ -44,8 +44,6 @@ def _parser() -> argparse.ArgumentParser:
         "--snapshot-schedules", action="store_true", help="carry out the CurveSnapshotSchedules of all namespaces"
     )
     parser.add_argument("--lease-namespace", default=os.environ.get("POD_NAMESPACE", "default"))
-    parser.add_argument("--lease-name", default="curve-operator")
-    parser.add_argument("--identity", default=os.environ.get("POD_NAME") or f"{socket.gethostname()}-{os.getpid()}")
     parser.add_argument("--http", default=DEFAULT_HTTP, help="host:port of /metrics, /healthz and /readyz")
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     return parser
@@ -56,7 +54,8 @@ async def _run(arguments: argparse.Namespace) -> int:
     from curve_storage.errors import CurveError
     from curve_storage.telemetry import logs
 
-    logs.configure(arguments.log_level, "operator", arguments.identity)
+    identity = os.environ.get("POD_NAME") or f"{socket.gethostname()}-{os.getpid()}"
+    logs.configure(arguments.log_level, "operator", identity)
     log = logs.get("curve_operator")
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -68,8 +67,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             image=arguments.image,
             namespaces=list(dict.fromkeys(arguments.namespace)),
             lease_namespace=arguments.lease_namespace,
-            lease_name=arguments.lease_name,
-            identity=arguments.identity,
+            identity=identity,
             http=(host or "0.0.0.0", int(port)),
             snapshot_schedules=arguments.snapshot_schedules,
         ).run(stop)

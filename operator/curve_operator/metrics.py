@@ -8,7 +8,7 @@ RECONCILES = metrics.counter("curve_operator_rounds_total", "Reconciles run")
 ERRORS = metrics.counter("curve_operator_round_errors_total", "Reconciles that ended with an error")
 DURATION = metrics.histogram("curve_operator_round_seconds", "Duration of a reconcile in seconds")
 API_REQUESTS = metrics.counter(
-    "curve_operator_api_requests_total", "Requests to the Kubernetes API server, excluding watches"
+    "curve_operator_api_requests_total", "Requests to the Kubernetes API server, excluding watches and leader election"
 )
 CLUSTERS = metrics.gauge("curve_operator_clusters", "Clusters that this operator reconciles")
 FILESYSTEMS = metrics.gauge("curve_operator_filesystems", "CurveFilesystems that this operator reconciles")

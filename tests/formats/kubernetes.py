@@ -108,7 +108,7 @@ def _derived_names() -> list[Any]:
         names.store_labels("curve", "shared"),
         names.labels("curve", "mds"),
         member_list.directory(_SETTINGS, "curve-etcd-a"),
-        member_list.claim_name("curve-etcd-a"),
+        names.data_claim("curve-etcd-a"),
         Request("shop", "orders", "ns").key,
     ]
 

@@ -79,7 +79,7 @@ class DiskMarkers(Sample):
         asyncio.run(blank_check.write_marker(str(directory / "device")))
 
     def check(self, directory: Path) -> None:
-        assert disk_setup.read_marker(directory) == "first-uid"
+        assert disk_setup.read_owners(directory) == {"first-uid"}
         # A CurveCluster that was created again with the same name adopts the disk.
         disk_setup.mark(directory, disk_setup.Owner("second-uid", "curve-system/curve"), "the disk")
         assert owner._read_record(VolumeHostConfig(root=directory, node="node")) == self._MDS

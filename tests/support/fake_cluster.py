@@ -248,11 +248,12 @@ class FakeCluster:
     async def operator(self, identity: str, image: str, build: Build = CURRENT_BUILD) -> AsyncIterator[Operator]:
         """Run the operator as a subprocess for this namespace."""
         (port,) = free_ports(1)
-        options = {"image": image, "identity": identity, "http": f"127.0.0.1:{port}"}
+        options = {"image": image, "http": f"127.0.0.1:{port}"}
         options |= {"namespace": self.namespace, "lease-namespace": self.namespace}
         command = [sys.executable, "-c", PROGRAM, self.host, *(f"--{key}={text}" for key, text in options.items())]
+        environment = {**build.environment, "POD_NAME": identity}
         with (self.directory / f"{identity}.log").open("ab") as log:
-            process = await asyncio.create_subprocess_exec(*command, env=build.environment, stdout=log, stderr=log)
+            process = await asyncio.create_subprocess_exec(*command, env=environment, stdout=log, stderr=log)
         try:
             yield Operator(process, port)
         finally:

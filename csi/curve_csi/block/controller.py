@@ -17,7 +17,7 @@ from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
-from curve_csi.snapshots.catalog import SnapshotCatalog
+from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.spec import capacity as sizes
 from curve_csi.spec import topology, validation
 from curve_csi.spec.health import ClusterHealth, volume_health
@@ -69,7 +69,7 @@ def _check_sector_size(volume: mds.Volume, attributes: Mapping[str, str]) -> Non
         )
 
 
-class ControllerService(csi_pb2_grpc.ControllerServicer):
+class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for block volumes, with one operation per volume at a time."""
 
     def __init__(
@@ -78,11 +78,11 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         nodes: NodeDirectory,
         persistent_volumes: trash.PersistentVolumeReader | None = None,
     ) -> None:
+        super().__init__(LocalSnapshots(backend), BlockBackups(backend))
         self._persistent_volumes = persistent_volumes
         self._backend = backend
         self._nodes = nodes
         self._locks = OperationLocks()
-        self._snapshots = SnapshotCatalog(LocalSnapshots(backend), BlockBackups(backend))
         self._sources = VolumeSources(backend)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
@@ -346,19 +346,6 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             volume = await self._backend.get(request.volume_id)
             await self._backend.set_limits(volume, limits.applied_to(volume.throttle))
         return csi.ControllerModifyVolumeResponse()
-
-    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: Any) -> csi.CreateSnapshotResponse:
-        return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
-
-    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
-        await self._snapshots.delete(request.snapshot_id)
-        return csi.DeleteSnapshotResponse()
-
-    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: Any) -> csi.GetSnapshotResponse:
-        return csi.GetSnapshotResponse(snapshot=await self._snapshots.get(request.snapshot_id))
-
-    async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: Any) -> csi.ListSnapshotsResponse:
-        return await self._snapshots.list_page(request)
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
         node = split_pool_name(volume.pool)[1]

@@ -15,7 +15,7 @@ from curve_csi.fs.snapshots.sources import DirectorySources
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
-from curve_csi.snapshots.catalog import SnapshotCatalog
+from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.spec import capacity, validation
 from curve_csi.spec.health import ClusterHealth, Condition, volume_health
 from curve_csi.spec.labels import claim_labels
@@ -23,14 +23,14 @@ from curve_csi.spec.validation import require
 from curve_storage.errors import InvalidArgument, Unimplemented
 
 
-class ControllerService(csi_pb2_grpc.ControllerServicer):
+class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for shared volumes, with one operation per volume at a time."""
 
     def __init__(self, backend: FilesystemBackend, driver: str) -> None:
         self._backend = backend
         self._locks = OperationLocks()
         local, backups = DirectorySnapshots(backend, driver), DirectoryBackups(backend, driver)
-        self._snapshots = SnapshotCatalog(local, backups)
+        super().__init__(local, backups)
         self._sources = DirectorySources(backend, local, backups)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
@@ -140,19 +140,6 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ControllerGetCapabilitiesResponse(
             capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.CONTROLLER]
         )
-
-    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: Any) -> csi.CreateSnapshotResponse:
-        return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
-
-    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
-        await self._snapshots.delete(request.snapshot_id)
-        return csi.DeleteSnapshotResponse()
-
-    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: Any) -> csi.GetSnapshotResponse:
-        return csi.GetSnapshotResponse(snapshot=await self._snapshots.get(request.snapshot_id))
-
-    async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: Any) -> csi.ListSnapshotsResponse:
-        return await self._snapshots.list_page(request)
 
     async def _unimplemented(self, request: Any, context: Any) -> NoReturn:
         raise Unimplemented("the file system driver does not attach volumes or report capacity")

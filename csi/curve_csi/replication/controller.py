@@ -33,23 +33,6 @@ _READY = metrics.gauge(
 log = logs.get("curve_csi.replication")
 
 
-class _Leases:
-    """The `LeaseApi` of the Leases in one namespace."""
-
-    def __init__(self, api: RestClient, namespace: str) -> None:
-        self._api = api
-        self._path = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
-
-    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None:
-        return await self._api.get(f"{self._path}/{name}")
-
-    async def create(self, manifest: Manifest) -> Manifest:
-        return await self._api.create(self._path, manifest)
-
-    async def replace(self, manifest: Manifest) -> Manifest:
-        return await self._api.call("PUT", f"{self._path}/{manifest['metadata']['name']}", manifest)
-
-
 @dataclass
 class _Worker:
     """The reconciler of one resource. `due` is on the monotonic clock."""
@@ -78,13 +61,13 @@ class ReplicationController:
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile CurveReplications while elected, until cancelled."""
-        leases, identity = _Leases(self._api, self._namespace), f"{os.uname().nodename}-{os.getpid()}"
-        elector = LeaderElector(leases, self._clock, name=LEASE, namespace=self._namespace, identity=identity)
+        identity = f"{os.uname().nodename}-{os.getpid()}"
+        elector = LeaderElector(self._api, self._clock, name=LEASE, namespace=self._namespace, identity=identity)
         while True:
             await elector.acquire()
             work = asyncio.create_task(self._lead())
             try:
-                await elector.keep_renewing(lambda: None)
+                await elector.keep_renewing()
             finally:
                 work.cancel()
                 await asyncio.wait([work])

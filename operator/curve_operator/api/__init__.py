@@ -1,4 +1,4 @@
-"""The pydantic models of the custom resources, from which `codegen` generates the CRDs.
+"""The pydantic models of the custom resources, from which `crd` builds the CRDs.
 
 `kinds` lists the resources. `cluster_spec`, `cluster_status` and `filesystem` define their fields, and `openapi`
 converts a model to a CRD schema.

@@ -256,7 +256,7 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     Raises:
         DiskSetupError: The owner cannot be determined.
     """
-    if owner.uid not in _owners(directory) and not _is_unmarked_replacement(directory, owner):
+    if owner.uid not in read_owners(directory) and not _is_unmarked_replacement(directory, owner):
         return f"wipe refused: {what} on {node_name()} does not carry this cluster's marker and was not modified"
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     if registered is None:
@@ -431,15 +431,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
             fsync_directory(directory)
 
 
-def read_marker(directory: Path) -> str | None:
-    """Return the UID of the CurveCluster that owns the directory according to its marker file, or None.
-
-    The file's second copy is used if the first is corrupt.
-    """
-    return next((str(item["cluster"]) for item in _markers(directory)), None)
-
-
-def _owners(directory: Path) -> set[str]:
+def read_owners(directory: Path) -> set[str]:
+    """Return the UIDs of the CurveClusters that the two copies of the directory's marker file name."""
     return {str(item["cluster"]) for item in _markers(directory)}
 
 

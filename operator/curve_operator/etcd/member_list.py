@@ -146,9 +146,5 @@ def directory(settings: ClusterSettings, member: str) -> str:
     return f"{settings.data_dir}/{settings.namespace}-{settings.name}/{member.removeprefix(settings.name + '-')}"
 
 
-def claim_name(member: str) -> str:
-    return names.data_claim(member)
-
-
 def wipe_job_name(member: str) -> str:
     return f"{member}-wipe"

@@ -203,7 +203,7 @@ def _former_members(context: EtcdContext, membership: MemberList) -> tuple[Forme
         job = (observed.get("Job", rosters.wipe_job_name(each.name)) or {}).get("status") or {}
         unknown = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER
         has_data = (
-            not job.get("succeeded") and not unknown if each.node else rosters.claim_name(each.name) in observed.claims
+            not job.get("succeeded") and not unknown if each.node else names.data_claim(each.name) in observed.claims
         )
         if has_data or observed.get("StatefulSet", each.name):
             found.append(each)

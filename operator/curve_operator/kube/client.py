@@ -49,15 +49,6 @@ RESOURCES: dict[tuple[str, str], str] = {
     (names.SNAPSHOT_API, "VolumeSnapshotContent"): "volumesnapshotcontents",
     **{(names.API, each.kind): each.plural for each in kinds.ALL},
 }
-CLUSTER_SCOPED = {
-    "certificatesigningrequests",
-    "csidrivers",
-    "customresourcedefinitions",
-    "nodes",
-    "persistentvolumes",
-    "storageclasses",
-    "volumeattachments",
-}
 
 
 class KubeClient:
@@ -67,7 +58,7 @@ class KubeClient:
     """
 
     def __init__(self, api: RestClient) -> None:
-        self._api = api
+        self.rest = api
 
     async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None:
         try:
@@ -117,7 +108,7 @@ class KubeClient:
     async def watch(self, api: str, kind: str, selector: str, seconds: int) -> AsyncIterator[Manifest]:
         """Yield all matching objects in all namespaces, and then each one that changes within `seconds`."""
         path = _path(api, kind)
-        async for event in self._api.watch(path, {"labelSelector": selector}, seconds):
+        async for event in self.rest.watch(path, {"labelSelector": selector}, seconds):
             if event["type"] == "ERROR":
                 raise Unavailable(f"the Kubernetes API watch failed: {event['object'].get('message')}", where=path)
             if event["type"] in ("ADDED", "MODIFIED"):
@@ -151,12 +142,6 @@ class KubeClient:
     async def create(self, manifest: Manifest) -> Manifest:
         path = _path(manifest["apiVersion"], manifest["kind"], manifest["metadata"].get("namespace", ""))
         return await self._call("POST", path, manifest)
-
-    async def replace(self, manifest: Manifest) -> Manifest:
-        """Replace an object. Raise Aborted if it has changed since it was read."""
-        metadata = manifest["metadata"]
-        path = _path(manifest["apiVersion"], manifest["kind"], metadata.get("namespace", ""), metadata["name"])
-        return await self._call("PUT", path, manifest)
 
     async def patch(
         self, api: str, kind: str, name: str, namespace: str, body: Any, *, subresource: str = ""
@@ -195,7 +180,7 @@ class KubeClient:
         reads_one_object = method == "GET" and query is None
         timeout = None if reads_one_object else SLOW_TIMEOUT
         headers = {"Content-Type": content_type}
-        return await self._api.call(method, path, body, query, headers, read_timeout=timeout, max_bytes=max_bytes)
+        return await self.rest.call(method, path, body, query, headers, read_timeout=timeout, max_bytes=max_bytes)
 
 
 @asynccontextmanager
@@ -213,8 +198,9 @@ async def connect() -> AsyncIterator[KubeClient]:
 
 
 def _path(api: str, kind: str, namespace: str = "", name: str = "") -> str:
+    """Return the URL path of an object or a collection. For a cluster-scoped kind, `namespace` must be empty."""
     plural = RESOURCES[api, kind]
     base = "/api/v1" if api == "v1" else f"/apis/{api}"
-    if namespace and plural not in CLUSTER_SCOPED:
+    if namespace:
         base += f"/namespaces/{path_segment(namespace)}"
     return f"{base}/{plural}/{path_segment(name)}" if name else f"{base}/{plural}"

@@ -14,7 +14,7 @@ from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
-from curve_operator.kube.client import KubeClient, connect
+from curve_operator.kube.client import SLOW_TIMEOUT, KubeClient, connect
 from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope
@@ -27,6 +27,8 @@ from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 
 log = logs.get("curve_operator.runtime.process")
+
+LEASE_NAME = "curve-operator"
 
 
 @dataclass
@@ -43,7 +45,6 @@ class OperatorProcess:
     image: str
     namespaces: Sequence[str]
     lease_namespace: str
-    lease_name: str
     identity: str
     http: tuple[str, int]
     snapshot_schedules: bool = False
@@ -67,7 +68,12 @@ class OperatorProcess:
         try:
             async with connect() as kube:
                 lease = LeaderElector(
-                    kube, clock, name=self.lease_name, namespace=self.lease_namespace, identity=self.identity
+                    kube.rest,
+                    clock,
+                    name=LEASE_NAME,
+                    namespace=self.lease_namespace,
+                    identity=self.identity,
+                    write_timeout=SLOW_TIMEOUT,
                 )
                 LEADER.set(0)
                 acquiring = asyncio.create_task(lease.acquire())
@@ -90,8 +96,7 @@ class OperatorProcess:
 
     async def _lead(self, kube: KubeClient, lease: LeaderElector, clock: SystemClock, stop: asyncio.Event) -> int:
         """Run the watches and workers while this process holds the Lease."""
-        lost = asyncio.Event()
-        operator_id = f"{self.lease_namespace}/{self.lease_name}"
+        operator_id = f"{self.lease_namespace}/{LEASE_NAME}"
         watched = await scope.accessible_namespaces(kube, self.namespaces)
 
         def publisher_for(kind: str) -> StatusPublisher:
@@ -106,8 +111,9 @@ class OperatorProcess:
             for kind, each in reconcilers.items()
         }
         ending = asyncio.Event()
+        # The end of any task stops the leader. The first one ends when the Lease is lost.
         tasks = {
-            "lease": asyncio.create_task(lease.keep_renewing(lost.set)),
+            "lease": asyncio.create_task(lease.keep_renewing()),
             "watch": asyncio.create_task(
                 kopf.operator(
                     registry=watches.registry(
@@ -123,7 +129,6 @@ class OperatorProcess:
                 )
             ),
             "certificates": asyncio.create_task(node_certificates.serve(kube, watched)),
-            "lost": asyncio.create_task(lost.wait()),
             "stop": asyncio.create_task(stop.wait()),
         }
         if self.snapshot_schedules:

@@ -22,8 +22,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from curve_kubectl.client import Kubectl
 from curve_kubectl.dashboard import create_token, read_own_token
-from curve_operator.api import kinds
-from curve_operator.codegen import crd
+from curve_operator.api import crd, kinds
 from curve_operator.dashboard.access import ClusterReference
 from curve_operator.dashboard.main import build_app
 from curve_operator.kube.drift import first_difference

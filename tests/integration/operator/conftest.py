@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from curve_operator.api import crd
 from curve_operator.api import kinds as resources
-from curve_operator.codegen import crd
 from tests.support.control_plane import ControlPlane
 
 

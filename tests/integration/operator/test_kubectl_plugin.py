@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from curve_operator.api import kinds
-from curve_operator.codegen import crd
+from curve_operator.api import crd, kinds
 from tests.support.control_plane import ControlPlane, program
 from tests.support.kubectl_plugin import Plugin, read_archive
 from tests.unit.docs.documents import ROOT

@@ -14,8 +14,7 @@ import pytest
 import yaml
 
 from curve_operator import names
-from curve_operator.api import kinds
-from curve_operator.codegen import crd
+from curve_operator.api import crd, kinds
 from curve_operator.kube.client import connect
 from curve_storage.units import MiB, parse_size
 from tests.support.control_plane import ControlPlane

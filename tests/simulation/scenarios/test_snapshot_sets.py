@@ -15,7 +15,7 @@ from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import barrier, claims
-from curve_csi.snapshots.catalog import SnapshotCatalog
+from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_storage import snapshot_space
 from curve_storage.client.backups import RESERVED_LABEL, reserved_name
@@ -52,13 +52,13 @@ class Driver:
         backend.backups.rpc = SimpleNamespace(
             **{each: partial(getattr(rpc, each), context=None) for each in ("Create", "List")}
         )
-        self._catalog = SnapshotCatalog(LocalSnapshots(backend), BlockBackups(backend))
+        self._calls = SnapshotCalls(LocalSnapshots(backend), BlockBackups(backend))
 
     async def request(self, name: str, kind: str) -> csi.Snapshot:
         source = str(await self._backend.id_of(await self._backend.get_by_path(f"/{name}")))
         parameters = {"type": kind, "csi.storage.k8s.io/volumesnapshot/name": name, CONTENT_NAME: "snapcontent-uid"}
         request = csi.CreateSnapshotRequest(name=f"of-{name}", source_volume_id=source, parameters=parameters)
-        return await self._catalog.create(request)
+        return (await self._calls.CreateSnapshot(request, None)).snapshot
 
     async def take(self, name: str, kind: str) -> int:
         """Return the time of the snapshot once it is ready."""

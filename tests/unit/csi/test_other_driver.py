@@ -11,7 +11,7 @@ from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.block.snapshots.sources import VolumeSources
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.proto import csi_pb2 as csi
-from curve_csi.snapshots.catalog import SnapshotCatalog
+from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
@@ -30,7 +30,7 @@ BLOCK, SHARED = str(block_id.create("c", "default", 24)), str(fs_id.create("c", 
 async def test_wrong_snapshot_class_names_the_right_one(source: str, kind: str, advice: str) -> None:
     request = csi.CreateSnapshotRequest(name="s", source_volume_id=source, parameters={"type": kind})
     with pytest.raises(InvalidArgument, match=advice):
-        await SnapshotCatalog(Mock(), Mock(shared=source == BLOCK)).create(request)
+        await SnapshotCalls(Mock(), Mock(shared=source == BLOCK)).CreateSnapshot(request, None)
 
 
 async def test_block_driver_refuses_shared_pvc_in_a_group_and_as_a_source() -> None:

@@ -13,7 +13,6 @@ from curve_operator.components.base import PlanContext
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
-from curve_operator.etcd.member_list import claim_name
 from curve_operator.etcd.member_sync import DATA_LOST_MESSAGE
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
@@ -122,7 +121,7 @@ class FakeEtcd:
                 name: MemberStatus(name, name == self.leader, *self.sizes.get(name, (0, 0))) for name in self.running
             }
             view = EtcdView("", tuple(self.members.values()), answers, tuple(sorted(self.alarms)))
-        claims = tuple(map(claim_name, self.data)) if self.world.settings.etcd.claim is not None else ()
+        claims = tuple(map(names.data_claim, self.data)) if self.world.settings.etcd.claim is not None else ()
         return replace(self.world.observed(), etcd=view, claims=claims)
 
     def _kubelets(self) -> None:

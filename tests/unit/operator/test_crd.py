@@ -9,15 +9,16 @@ import jsonschema
 import pytest
 import yaml
 
-from curve_operator.codegen import crd
+from curve_operator.api import crd
+from scripts import crds
 from tests.support.cluster_edits import EDITS
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
-@pytest.mark.parametrize("path", sorted(crd.files()), ids=str)
+@pytest.mark.parametrize("path", sorted(crds.files()), ids=str)
 def test_generated_files_are_current(path: Path) -> None:
-    assert (ROOT / path).read_text() == crd.files()[path], "run `make crds` and commit what it writes"
+    assert (ROOT / path).read_text() == crds.files()[path], "run `make crds` and commit what it writes"
 
 
 def walk(node: dict[str, Any], path: str = "spec") -> list[tuple[str, dict[str, Any]]]:

@@ -53,7 +53,7 @@ def test_empty_directory_is_marked_and_accepted_again(folder: Path) -> None:
     assert prepare(folder) == 0
     (folder / "store").mkdir()
     assert prepare(folder) == 0
-    assert main.read_marker(folder) == "u1"
+    assert main.read_owners(folder) == {"u1"}
 
 
 def test_directory_with_foreign_files_is_rejected(folder: Path, termination: Path) -> None:
@@ -88,7 +88,7 @@ def test_recreated_cluster_with_same_name_adopts_directory(folder: Path) -> None
     assert prepare(folder, "u1", name="ns/demo") == 0
     (folder / "store").mkdir()
     assert prepare(folder, "u2", name="ns/demo") == 0
-    assert main.read_marker(folder) == "u2"
+    assert main.read_owners(folder) == {"u2"}
     assert (folder / "store").is_dir()
 
 
@@ -99,7 +99,7 @@ def test_directory_of_another_cluster_is_neither_adopted_nor_wiped(folder: Path,
     assert prepare(folder, "u2", name=name, cluster_id="c-2" if name else "") == 1
     text = termination.read_text()
     assert "belongs to another CurveCluster, ns/demo" in text and "node-7" in text and "spec.storage" in text
-    assert main.read_marker(folder) == "u1"
+    assert main.read_owners(folder) == {"u1"}
     assert wipe(folder, "u2", "c-2") == 0
     assert (folder / "store" / "chunk").read_text() == "data"
 
@@ -110,7 +110,7 @@ def test_marker_of_another_name_is_replaced_when_cluster_id_matches(folder: Path
     register(folder, "c-1")
     assert prepare(folder, "u2", name="ns/demo") == 1, "the MDS has not answered yet: nobody can tell"
     assert prepare(folder, "u2", name="ns/demo", cluster_id="c-1") == 0
-    assert main.read_marker(folder) == "u2"
+    assert main.read_owners(folder) == {"u2"}
 
 
 def test_missing_marker_is_restored_when_cluster_id_matches(folder: Path) -> None:
@@ -118,7 +118,7 @@ def test_missing_marker_is_restored_when_cluster_id_matches(folder: Path) -> Non
     register(folder, "c-1")
     assert prepare(folder, name="ns/demo", cluster_id="c-2") == 1
     assert prepare(folder, name="ns/demo", cluster_id="c-1") == 0
-    assert main.read_marker(folder) == "u1"
+    assert main.read_owners(folder) == {"u1"}
 
 
 @pytest.mark.parametrize(("known", "code"), [("c-2", 0), ("", 1)])

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from curve_kube import leader_election as module
+from curve_kube.client import RestClient
 from curve_kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
 from curve_storage.clock import ManualClock
 from curve_storage.errors import Aborted, AlreadyExists, Unavailable
+
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/n/leases"
 
 
 class FakeApi:
@@ -23,19 +26,18 @@ class FakeApi:
         self.version = 0
         self.down = False
 
-    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> dict[str, Any] | None:
+    async def get(self, path: str) -> dict[str, Any] | None:
+        assert path == f"{LEASES}/l"
         self._check()
         return copy.deepcopy(self.object)
 
-    async def create(self, manifest: dict[str, Any]) -> dict[str, Any]:
+    async def call(self, method: str, path: str, manifest: dict[str, Any], **_: Any) -> dict[str, Any]:
+        assert (method, path) in (("POST", LEASES), ("PUT", f"{LEASES}/l"))
         self._check()
-        if self.object is not None:
-            raise AlreadyExists("exists")
-        return self._store(manifest)
-
-    async def replace(self, manifest: dict[str, Any]) -> dict[str, Any]:
-        self._check()
-        if self.object is None or manifest["metadata"].get("resourceVersion") != str(self.version):
+        if method == "POST":
+            if self.object is not None:
+                raise AlreadyExists("exists")
+        elif self.object is None or manifest["metadata"].get("resourceVersion") != str(self.version):
             raise Aborted("conflict")
         return self._store(manifest)
 
@@ -52,7 +54,7 @@ class FakeApi:
 
 def candidate(api: FakeApi, name: str, start: float = 0.0) -> tuple[LeaderElector, ManualClock]:
     clock = ManualClock(start)
-    return LeaderElector(api, clock, name="l", namespace="n", identity=name), clock
+    return LeaderElector(cast(RestClient, api), clock, name="l", namespace="n", identity=name), clock
 
 
 async def test_second_candidate_waits_until_lease_expires() -> None:
@@ -119,14 +121,12 @@ async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) 
     api = FakeApi()
     one, clock = candidate(api, "one")
     assert await one.try_acquire_or_renew()
-    lost = asyncio.Event()
-    task = asyncio.create_task(one.keep_renewing(lost.set))
+    task = asyncio.create_task(one.keep_renewing())
     api.down = True
     await asyncio.sleep(0.02)
-    assert not lost.is_set(), "an API server that is away for a moment is no loss"
+    assert not task.done(), "an API server that is away for a moment is no loss"
     clock.advance(RENEW_DEADLINE)
-    await asyncio.wait_for(lost.wait(), 30)
-    await task
+    await asyncio.wait_for(task, 30)
 
 
 async def test_hanging_renewal_is_abandoned_before_lease_expires(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,9 +136,7 @@ async def test_hanging_renewal_is_abandoned_before_lease_expires(monkeypatch: py
     assert await one.try_acquire_or_renew()
     monkeypatch.setattr(api, "get", lambda *_: asyncio.Event().wait())
     clock.advance(LEASE_DURATION - 2.1)
-    lost = asyncio.Event()
-    await asyncio.wait_for(one.keep_renewing(lost.set), 2.1)
-    assert lost.is_set()
+    await asyncio.wait_for(one.keep_renewing(), 2.1)
 
 
 async def test_renewal_loop_detects_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,9 +146,7 @@ async def test_renewal_loop_detects_takeover(monkeypatch: pytest.MonkeyPatch) ->
     assert await one.try_acquire_or_renew()
     assert api.object is not None
     api.object["spec"]["holderIdentity"] = "two"
-    lost = asyncio.Event()
-    await asyncio.wait_for(one.keep_renewing(lost.set), 30)
-    assert lost.is_set()
+    await asyncio.wait_for(one.keep_renewing(), 30)
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -203,19 +203,6 @@ def wipe_job(
     if disks:
         mounts.append({"name": "dev", "mountPath": "/dev"})
         volumes.append({"name": "dev", "hostPath": {"path": "/dev"}})
-    return _job(settings, name, node, command, mounts, volumes, privileged=disks)
-
-
-def _job(
-    settings: ClusterSettings,
-    name: str,
-    node: str,
-    command: list[str],
-    mounts: list[dict[str, Any]],
-    volumes: list[dict[str, Any]],
-    *,
-    privileged: bool,
-) -> dict[str, Any]:
     container = {
         "name": "wipe",
         "image": settings.image,
@@ -226,7 +213,7 @@ def _job(
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
         "volumeMounts": mounts,
-        "securityContext": manifests.DEVICE_SECURITY_CONTEXT if privileged else manifests.HOST_PATH_SECURITY_CONTEXT,
+        "securityContext": manifests.DEVICE_SECURITY_CONTEXT if disks else manifests.HOST_PATH_SECURITY_CONTEXT,
     }
     manifest = {
         "apiVersion": "batch/v1",

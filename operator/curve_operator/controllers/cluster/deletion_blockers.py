@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import abbreviate
@@ -45,11 +43,8 @@ def _filesystems(observed: ObservedCluster) -> list[str]:
     return found
 
 
-BLOCKERS: tuple[Callable[[ObservedCluster], list[str]], ...] = (_persistent_volumes, _volumes, _filesystems)
-
-
 def find_deletion_blockers(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
     """Return a message for everything that blocks the deletion. An empty list means that it may proceed."""
     if settings.confirm_deletion:
         return []
-    return [sentence for blocker in BLOCKERS for sentence in blocker(observed)]
+    return [*_persistent_volumes(observed), *_volumes(observed), *_filesystems(observed)]

@@ -8,9 +8,9 @@ from datetime import datetime
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.components.base import CertificateRequest, server_sans
-from curve_operator.controllers.cluster.secrets import parse_authority, split_pem
+from curve_operator.controllers.cluster.secrets import issue_certificate, parse_authority, split_pem
 from curve_operator.kube.secrets import data
-from curve_operator.model.actions import Delete, IssueCertificate, Plan, StoreAuthority
+from curve_operator.model.actions import Delete, Plan, StoreAuthority
 from curve_operator.model.observed import (
     ObservedCluster,
     component_of,
@@ -58,9 +58,8 @@ def plan_etcd_ca(
             tls.renewal_reason(cert, step, sans, now, known=known) if cert and key else "the certificate does not exist"
         )
         if cause or sorted(split_pem(data(existing[component], "ca.crt"))) != sorted(split_pem(step.bundle())):
-            plan.add(
-                _issue(settings, step, component, sans, cause or "the CAs changed", None if cause else (cert, key))
-            )
+            keep = None if cause else (cert, key)
+            plan.add(issue_certificate(settings, step, component, sans, cause or "the CAs changed", keep))
 
 
 def plan_renewal(
@@ -76,7 +75,7 @@ def plan_renewal(
         if tls.is_signed_by(cert, etcd_ca) and tls.expires_soon(cert, now):
             others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != etcd_ca.current.cert)
             signer = tls.Authority(etcd_ca.current, None, others)
-            plan.add(_issue(settings, signer, component, sans, "the certificate expires soon", None))
+            plan.add(issue_certificate(settings, signer, component, sans, "the certificate expires soon"))
 
 
 def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
@@ -101,18 +100,6 @@ def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
 
 def _certificates(hosts: Sequence[str]) -> list[CertificateRequest]:
     return [CertificateRequest(etcd.NAME, server_sans(hosts, ours=False)), CertificateRequest(names.ETCD_CLIENT, [])]
-
-
-def _issue(
-    settings: ClusterSettings,
-    signer: tls.Authority,
-    component: str,
-    sans: list[str],
-    cause: str,
-    keep: tuple[bytes, bytes] | None,
-) -> IssueCertificate:
-    secret, reason = settings.tls_secret(component), f"certificate of {component}: {cause}"
-    return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason, keep)
 
 
 def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.deletion import wipe_job
 from curve_operator.etcd import member_list as rosters
@@ -42,7 +43,7 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
         elif each.kept or not safe:
             continue
         elif not each.node:
-            plan.add(Delete("v1", "PersistentVolumeClaim", rosters.claim_name(each.name), reason))
+            plan.add(Delete("v1", "PersistentVolumeClaim", names.data_claim(each.name), reason))
         elif each.node in ready and observed.get("Job", job) is None:
             places = [(etcd.WIPE_OPTION, rosters.directory(settings, each.name))]
             manifest = wipe_job(settings, observed, each.node, places, job)

@@ -30,7 +30,7 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
     """
     metadata = resource["metadata"]
     spec = validated(ClusterSpec, resource.get("spec") or {}, names.KIND, metadata)
-    reader = _ClusterReader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}")
+    reader = SpecReader(spec, f"{metadata['namespace']}_{metadata['name']}")
     # After a rollback, the operator must not replace running daemons with ones that the cluster would reject.
     if (level := (resource.get("status") or {}).get("featureLevel", 0)) > LEVEL:
         reader.problems.append(
@@ -38,7 +38,35 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
             "leaves the daemons unchanged: upgrade Curve again"
         )
     report_pruned_fields(reader, ClusterSpec, resource)
-    return reader.settings(metadata)
+    annotations = metadata.get("annotations") or {}
+    wipe = spec.cleanup_confirm == "Confirm"
+    settings = ClusterSettings(
+        name=metadata["name"],
+        namespace=metadata["namespace"],
+        uid=metadata["uid"],
+        generation=metadata.get("generation", 0),
+        image=spec.image or default_image,
+        pull_policy=spec.image_pull_policy or "IfNotPresent",
+        pull_secrets=tuple(spec.image_pull_secrets or ()),
+        nodes=tuple(dict.fromkeys(spec.nodes or ())),
+        data_dir=reader.data_dir,
+        tls=spec.tls.enabled,
+        log_level=spec.log_level,
+        confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
+        wipe_data=wipe,
+        paused=names.is_paused(annotations),
+        etcd=etcd.parse_spec(reader, annotations),
+        mds=mds.parse_spec(reader),
+        storage=(storage := chunkserver.parse_spec(reader)),
+        metaserver=metaserver.parse_spec(reader, storage),
+        snapshotclone=snapshotclone.parse_spec(reader),
+        dashboard=dashboard.parse_spec(reader),
+    )
+    if len(settings.name) > names.MAX_CLUSTER_NAME:
+        reader.problems.append(
+            f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
+        )
+    return replace(settings, notes=tuple(dict.fromkeys(reader.notes)), problems=tuple(dict.fromkeys(reader.problems)))
 
 
 def report_pruned_fields(reader: SpecReader, model: type[BaseModel], resource: Mapping[str, Any]) -> None:
@@ -87,43 +115,3 @@ def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapp
             where=f"{kind} {metadata['namespace']}/{metadata['name']}",
             todo="Correct the field with kubectl edit or kubectl apply",
         ) from error
-
-
-class _ClusterReader(SpecReader):
-    """A reader for the cluster-wide fields, which delegates the other sections to the components."""
-
-    def __init__(self, spec: ClusterSpec, default_image: str, subdirectory: str) -> None:
-        super().__init__(spec, subdirectory)
-        self.default_image = default_image
-
-    def settings(self, metadata: Mapping[str, Any]) -> ClusterSettings:
-        spec = self.spec
-        annotations = metadata.get("annotations") or {}
-        wipe = spec.cleanup_confirm == "Confirm"
-        settings = ClusterSettings(
-            name=metadata["name"],
-            namespace=metadata["namespace"],
-            uid=metadata["uid"],
-            generation=metadata.get("generation", 0),
-            image=spec.image or self.default_image,
-            pull_policy=spec.image_pull_policy or "IfNotPresent",
-            pull_secrets=tuple(spec.image_pull_secrets or ()),
-            nodes=tuple(dict.fromkeys(spec.nodes or ())),
-            data_dir=self.data_dir,
-            tls=spec.tls.enabled,
-            log_level=spec.log_level,
-            confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
-            wipe_data=wipe,
-            paused=names.is_paused(annotations),
-            etcd=etcd.parse_spec(self, annotations),
-            mds=mds.parse_spec(self),
-            storage=(storage := chunkserver.parse_spec(self)),
-            metaserver=metaserver.parse_spec(self, storage),
-            snapshotclone=snapshotclone.parse_spec(self),
-            dashboard=dashboard.parse_spec(self),
-        )
-        if len(settings.name) > names.MAX_CLUSTER_NAME:
-            self.problems.append(
-                f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
-            )
-        return replace(settings, notes=tuple(dict.fromkeys(self.notes)), problems=tuple(dict.fromkeys(self.problems)))

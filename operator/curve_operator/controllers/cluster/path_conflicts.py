@@ -92,10 +92,9 @@ def find_conflicts(
 
 
 def _conflict_message(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str:
-    more = f" and {len(nodes) - MAX_NODES_SHOWN} more" if len(nodes) > MAX_NODES_SHOWN else ""
     relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
     return (
-        f"{path} on {', '.join(nodes[:MAX_NODES_SHOWN])}{more} {relation} {cluster}: "
+        f"{path} on {names.abbreviate(nodes, MAX_NODES_SHOWN)} {relation} {cluster}: "
         "use another path in spec, or delete that cluster first"
     )
 

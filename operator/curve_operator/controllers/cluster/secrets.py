@@ -40,28 +40,13 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
         plan.add(StoreAuthority(step, reason))
     _plan_node_trust_bundle(settings, observed, step, plan)
     for component, sans in _certificates(settings):
-        common_name, name = f"{settings.name}-{component}", settings.tls_secret(component)
-        existing = observed.get("Secret", name)
+        existing = observed.get("Secret", settings.tls_secret(component))
         cert, key = data(existing, "tls.crt"), data(existing, "tls.key")
         cause = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
         if cause:
-            plan.add(
-                IssueCertificate(
-                    step, name, common_name, tuple(sans), component, f"certificate of {component}: {cause}"
-                )
-            )
+            plan.add(issue_certificate(settings, step, component, sans, cause))
         elif data(existing, "ca.crt") != step.bundle():
-            plan.add(
-                IssueCertificate(
-                    step,
-                    name,
-                    common_name,
-                    tuple(sans),
-                    component,
-                    f"trust bundle of {component}: the CAs changed",
-                    keep=(cert, key),
-                )
-            )
+            plan.add(issue_certificate(settings, step, component, sans, "the CAs changed", keep=(cert, key)))
 
 
 def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
@@ -73,8 +58,20 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
     for component, sans in _certificates(settings):
         name = settings.tls_secret(component)
         if tls.expires_soon(data(observed.get("Secret", name), "tls.crt"), now):
-            cause = f"certificate of {component}: the certificate expires soon"
-            plan.add(IssueCertificate(authority, name, f"{settings.name}-{component}", tuple(sans), component, cause))
+            plan.add(issue_certificate(settings, authority, component, sans, "the certificate expires soon"))
+
+
+def issue_certificate(
+    settings: ClusterSettings,
+    signer: tls.Authority,
+    component: str,
+    sans: list[str],
+    cause: str,
+    keep: tuple[bytes, bytes] | None = None,
+) -> IssueCertificate:
+    """Return the action that writes a component's TLS Secret. With `keep`, only its trust bundle changes."""
+    secret, reason = settings.tls_secret(component), f"certificate of {component}: {cause}"
+    return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason, keep)
 
 
 def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:

@@ -21,11 +21,12 @@ from functools import partial
 
 from curve_kube.client import Manifest
 from curve_operator import names
-from curve_operator.api.cluster_status import Condition, ConditionStatus
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
+from curve_operator.model.actions import ConditionUpdate
+from curve_operator.status.publisher import merge_conditions
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.telemetry import logs
@@ -360,17 +361,10 @@ async def _expire(
 async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
     """Add the Ready condition to the status, and write it if it has changed."""
     metadata, message = resource["metadata"], status.message[: retention.MAX_MESSAGE_LENGTH]
-    ready: ConditionStatus = "False" if status.phase == "Failing" else "True"
-    unchanged = (each.last_transition_time for each in status.conditions if each.status == ready)
-    condition = Condition(
-        type="Ready",
-        status=ready,
-        reason=status.phase,
-        message=message,
-        last_transition_time=next(unchanged, retention.timestamp(now)),
-        observed_generation=metadata["generation"],
-    )
-    status = status.model_copy(update={"conditions": [condition], "message": message})
+    ready = ConditionUpdate("Ready", status.phase != "Failing", status.phase, message)
+    before = (resource.get("status") or {}).get("conditions") or []
+    conditions = merge_conditions([ready], before, metadata["generation"], now)
+    status = status.model_copy(update={"conditions": conditions, "message": message})
     if status.model_dump(by_alias=True, exclude_none=True) != resource.get("status"):
         body = {"status": status.model_dump(by_alias=True)}
         with suppress(NotFound):

@@ -1,21 +1,14 @@
-"""Generate the CustomResourceDefinitions and the chart's values schema from the API models.
-
-`python -m curve_operator.codegen.crd [REPOSITORY]` writes the files. A test fails if they are out of date.
-"""
+"""Build the CustomResourceDefinitions from the API models, for the Helm hook and for `make crds`."""
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from typing import Any
 
 import yaml
 
 from curve_operator import names
-from curve_operator.api import kinds
 from curve_operator.api.kinds import CLUSTER, ResourceKind
 from curve_operator.api.openapi import structural
-from curve_operator.codegen import values_schema
 
 HEADER = "# Generated from the models of curve_operator: change those, then run `make crds`.\n"
 DEFAULT_STATUS = {
@@ -94,25 +87,3 @@ def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
 
 def render(resource: ResourceKind = CLUSTER) -> str:
     return HEADER + yaml.safe_dump(definition(resource), sort_keys=False, width=110)
-
-
-def files() -> dict[Path, str]:
-    """Return the content of every generated file, by its path in the repository."""
-    found = {Path("charts/curve/values.schema.json"): values_schema.render()}
-    for resource in kinds.ALL:
-        text = render(resource)
-        for directory in ("crds", "charts/curve/crds"):
-            found[Path(directory) / f"{names.GROUP}_{resource.plural}.yaml"] = text
-    return found
-
-
-def main() -> None:
-    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path()
-    for path, text in files().items():
-        (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_text(text)
-        print(root / path)
-
-
-if __name__ == "__main__":
-    main()

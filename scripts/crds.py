@@ -1,4 +1,4 @@
-"""Generate `values.schema.json` of the chart `curve`.
+"""Write the CRDs and `values.schema.json` of the chart `curve`. A test fails if they are out of date.
 
 The schema of `cluster.spec` is that of the resource, so Helm rejects a misspelled field at installation.
 """
@@ -6,9 +6,11 @@ The schema of `cluster.spec` is that of the resource, so Helm rejects a misspell
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 from curve_operator import names
+from curve_operator.api import crd, kinds
 from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.api.filesystem import FilesystemSpec
 from curve_operator.api.openapi import structural
@@ -48,8 +50,8 @@ OBJECT: Schema = {"type": "object"}
 STRING: Schema = {"type": "string"}
 NOT_EMPTY: Schema = {"type": "string", "minLength": 1}
 STRING_MAP: Schema = {"type": "object", "additionalProperties": STRING}
-FRACTION: Schema = {"type": "number", "minimum": 0, "maximum": 1}
 NAME: Schema = {**_matching("[a-z]([a-z0-9-]*[a-z0-9])?"), "maxLength": names.MAX_CLUSTER_NAME}
+FRACTION: Schema = {"type": "number", "minimum": 0, "maximum": 1}
 PEERS = _list({"type": "object", "minProperties": 1})
 PORT = _integer(1, 65535)
 AUTOMATIC = _one_of("auto", "always", "never")
@@ -82,7 +84,7 @@ CLASS = {
 }
 
 
-def render() -> str:
+def render_values_schema() -> str:
     values = _closed(
         image=_closed(**IMAGE, tag=STRING, pullPolicy=PULL_POLICY, architecture=STRING),
         imageRegistry=STRING,
@@ -119,7 +121,6 @@ def _metrics() -> Schema:
 def _operator() -> Schema:
     return _switch(
         upgradeCrds=BOOLEAN,
-        daemonImage=STRING,
         replicas=_integer(1, 5),
         watchNamespaces=_list({**_matching(r"(\*|[a-z0-9]([a-z0-9-]*[a-z0-9])?)"), "maxLength": 63}),
         logLevel=LOG_LEVEL,
@@ -128,7 +129,6 @@ def _operator() -> Schema:
         **POD,
         **EXTRAS,
         podLabels=STRING_MAP,
-        extraArgs=_list(STRING),
         serviceAccount=_closed(create=BOOLEAN, name=STRING, annotations=STRING_MAP),
         rbac=_closed(create=BOOLEAN),
     )
@@ -199,8 +199,8 @@ def _csi() -> Schema:
                 free=FRACTION,
                 keep={"type": "number", "minimum": 0},
             ),
-            expectedVolumes=_integer(0, 1000),
             writeBehind=BOOLEAN,
+            expectedVolumes=_integer(0, 1000),
             config=OBJECT,
         ),
         keeper=_closed(**POD, image=STRING),
@@ -220,3 +220,19 @@ def _strict(node: Any) -> Any:
         result["properties"] = {name: _strict(child) for name, child in node["properties"].items()}
         result["additionalProperties"] = False
     return result
+
+
+def files() -> dict[Path, str]:
+    """Return the content of every generated file, by its path in the repository."""
+    found = {Path("charts/curve/values.schema.json"): render_values_schema()}
+    for resource in kinds.ALL:
+        text = crd.render(resource)
+        for directory in ("crds", "charts/curve/crds"):
+            found[Path(directory) / f"{names.GROUP}_{resource.plural}.yaml"] = text
+    return found
+
+
+if __name__ == "__main__":
+    for path, content in files().items():
+        path.write_text(content)
+        print(path)

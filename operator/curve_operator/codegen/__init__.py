@@ -1,4 +1,0 @@
-"""Generators for the files that are derived from the API models: the CRDs and the chart's values schema.
-
-Run them with `make crds`.
-"""
