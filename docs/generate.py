@@ -310,7 +310,7 @@ def render_configuration() -> str:
     out = [f"{NOTE}# Configuration files\n"]
     out.append(
         "Each daemon reads one YAML file, and refuses to start if it has an unknown key. A size is a number of bytes\n"
-        "or a quantity such as `64Mi`. The variable `CURVE_<KEY>` or `CURVE_<SECTION>__<KEY>` overrides a key.\n\n"
+        "or a quantity such as `64Mi`. The variable `CURVE_<KEY>` overrides a key that is not in a section.\n\n"
         "On Kubernetes, the operator and the chart write these files. Each section below says where to set your own\n"
         'keys. Join a section and its key with a dot there, as in `heartbeat.offline_after: "900"`.\n'
     )

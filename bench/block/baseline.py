@@ -203,7 +203,7 @@ def run_frontend(listener: socket.socket, leader: socket.socket, size: int) -> N
     while True:
         client, _ = listener.accept()
         clients[:] = [client]
-        negotiation = nbd.Negotiation([nbd.Export("", "", size)])
+        negotiation = nbd.Negotiation(nbd.Export("", "", size))
         client.sendall(negotiation.greeting)
         rest = b""
         while negotiation.transmission is None and not negotiation.closed and (more := client.recv(1 << 16)):

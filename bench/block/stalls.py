@@ -162,7 +162,8 @@ class Faults:
 
     def _leading_mds(self) -> str:
         async def ask(cluster: Cluster) -> str:
-            return str((await cluster.mds.admin.GetLeader(mds_pb2.Empty(), timeout=20)).name)
+            status = await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=20)
+            return str(next(each.name for each in status.mds if each.leader))
 
         return self._query(ask)
 

@@ -26,9 +26,9 @@ from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress,
 from bench.harness.history import ROOT
 from bench.peers import files as peers
 from bench.peers import libfuse
-from curve_storage.cli.connect import connect_volume_host
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB, MiB
 
 _MOUNT_MEMORY = 150
@@ -202,8 +202,7 @@ class Bench:
         """Return the PID of the data process for a mount, or for the block volume if `path` is None."""
         if path is None:
             return int(json.loads(self._cluster.curve("volume", "attachments", "-o", "json"))[0]["pid"])
-        async with connect_volume_host(self._cluster.playground.layout().host_socket) as host:
-            listed = await host.call("ListMounts", pb.ListRequest(), timeout=30)
+        listed = await volume_host_stub(self._cluster.playground.layout().host_socket).ListMounts(pb.ListRequest())
         return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
 

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from bench.harness.cluster import benchmark_cluster, progress, workspace
 from bench.harness.fs_cluster import TIMEOUT, cold_mount, on_cluster
-from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.maintenance.session import open_session
@@ -26,6 +25,7 @@ from curve_storage.fs.snapshots import capture, restore
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import volumehost_pb2
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB
 
 GOAL_MIB = 200
@@ -73,8 +73,7 @@ def _read(tree: Path) -> int:
 
 
 async def _data_process(layout: PlaygroundLayout) -> int:
-    async with connect_volume_host(layout.host_socket) as host:
-        (mount,) = (await host.call("ListMounts", volumehost_pb2.ListRequest(), timeout=TIMEOUT)).mounts
+    (mount,) = (await volume_host_stub(layout.host_socket, TIMEOUT).ListMounts(volumehost_pb2.ListRequest())).mounts
     return int(mount.pid)
 
 

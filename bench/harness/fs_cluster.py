@@ -18,7 +18,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from curve_storage.cli.connect import connect_volume_host
+from curve_storage.cli.connect import call_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.objectstore.api import VOLUME_LABEL
@@ -76,18 +76,15 @@ def on_cluster(layout: PlaygroundLayout, work: Callable[[Cluster], Awaitable[T]]
 @contextmanager
 def cold_mount(layout: PlaygroundLayout, filesystem: str, path: Path) -> Iterator[Path]:
     """Mount a file system with an empty cache."""
-
-    async def call(method: str, request: volumehost_pb2.MountRequest | volumehost_pb2.UnmountRequest) -> None:
-        async with connect_volume_host(layout.host_socket) as host:
-            await host.call(method, request, timeout=TIMEOUT)
-
     shutil.rmtree(layout.host_root / "caches", ignore_errors=True)
     path.mkdir(exist_ok=True)
-    asyncio.run(call("MountFilesystem", volumehost_pb2.MountRequest(filesystem=filesystem, path=str(path))))
+    mount = volumehost_pb2.MountRequest(filesystem=filesystem, path=str(path))
+    call_volume_host(layout.host_socket, lambda host: host.MountFilesystem(mount), TIMEOUT)
     try:
         yield path
     finally:
-        asyncio.run(call("UnmountFilesystem", volumehost_pb2.UnmountRequest(path=str(path))))
+        unmount = volumehost_pb2.UnmountRequest(path=str(path))
+        call_volume_host(layout.host_socket, lambda host: host.UnmountFilesystem(unmount), TIMEOUT)
 
 
 @contextmanager

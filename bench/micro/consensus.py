@@ -44,7 +44,7 @@ def settle(members: list[Raft], now: float) -> None:
             if ready is None:
                 continue
             busy = True
-            if ready.must_persist:
+            if ready.entries or ready.hard_state is not None:
                 member.persisted(ready.number)
             for message in ready.messages:
                 members[message.dst - 1].step(message, now)

@@ -17,10 +17,10 @@ from pathlib import Path
 from bench.harness.cluster import benchmark_cluster, progress, require, workspace
 from bench.harness.fs_cluster import TIMEOUT, on_cluster, read_metric
 from bench.scale.report import Report
-from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.playground.layout import NODE
 from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB, MiB, parse_size
 from curve_storage.volumehost.metrics import anonymous_memory
 
@@ -41,11 +41,10 @@ async def attach(host_socket: Path, path: str, cluster: Cluster) -> volumehost_p
     await namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=TIMEOUT)
     request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node=NODE)
     granted = await namespace.AttachVolume(request, timeout=TIMEOUT)
-    async with connect_volume_host(host_socket) as host:
-        wanted = volumehost_pb2.AttachRequest(
-            volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=volumehost_pb2.BACKEND_LOOP
-        )
-        reply: volumehost_pb2.AttachReply = await host.call("Attach", wanted, timeout=TIMEOUT)
+    wanted = volumehost_pb2.AttachRequest(
+        volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=volumehost_pb2.BACKEND_LOOP
+    )
+    reply: volumehost_pb2.AttachReply = await volume_host_stub(host_socket).Attach(wanted, timeout=TIMEOUT)
     return reply.attachment
 
 

@@ -1,6 +1,6 @@
 """Load a daemon's YAML configuration file and validate it with a pydantic model.
 
-Unknown keys are rejected. An environment variable `CURVE_<FIELD>__<SUBFIELD>` overrides a scalar value in the file.
+Unknown keys are rejected. An environment variable `CURVE_<FIELD>` overrides a top-level scalar value in the file.
 """
 
 from __future__ import annotations
@@ -84,10 +84,9 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
     if not isinstance(data, dict):
         raise ConfigError("the top level must be a mapping", where=str(path), todo="Write KEY: VALUE lines")
     for name, value in environ.items():
-        if name.startswith("CURVE_") and "__" not in name[6:] and _is_scalar(model, name[6:].lower()):
-            data[name[6:].lower()] = yaml.safe_load(value)
-        elif name.startswith("CURVE_") and "__" in name[6:]:
-            _override(data, name[6:].lower().split("__"), value, model)
+        field = name.removeprefix("CURVE_").lower()
+        if name.startswith("CURVE_") and _is_scalar(model, field):
+            data[field] = yaml.safe_load(value)
     return parse(model, data, where=str(path))
 
 
@@ -110,16 +109,3 @@ def _is_scalar(model: type[BaseModel], field: str) -> bool:
         return False
     annotation = model.model_fields[field].annotation
     return not (isinstance(annotation, type) and issubclass(annotation, BaseModel))
-
-
-def _override(data: dict[str, Any], path: list[str], value: str, model: type[BaseModel]) -> None:
-    """Set the nested key `path` in `data`, unless the model has no top-level field of that name."""
-    if path[0] not in model.model_fields:
-        return
-    node = data
-    for part in path[:-1]:
-        child = node.setdefault(part, {})
-        if not isinstance(child, dict):
-            raise ConfigError(f"{part} is not a mapping", where="environment", todo="Unset the variable")
-        node = child
-    node[path[-1]] = yaml.safe_load(value)

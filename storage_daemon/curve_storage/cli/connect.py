@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, TypeVar
 
 import typer
-from grpc.aio import AioRpcError
 
 from curve_storage.cli.output import Format
 from curve_storage.client.config import PLAYGROUND_VARIABLE, ClientConfig, load_client_config, playground_directory
 from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2_grpc
-from curve_storage.rpc.channel import unix_channel
-from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.rpc.volumehost_client import volume_host_stub
 
 T = TypeVar("T")
 
@@ -47,11 +45,6 @@ TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait
 SYSTEM_HOST_SOCKET = Path("/var/lib/curve/volumehost/host.sock")
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run a command's coroutine in a new event loop and return its result."""
-    return asyncio.run(work)
-
-
 @asynccontextmanager
 async def connect_mds(config: ClientConfig | Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
     """Yield an MDS client whose calls raise Unavailable after `timeout` seconds.
@@ -68,13 +61,13 @@ async def connect_mds(config: ClientConfig | Path | None, timeout: float = 10.0)
 
 
 def call_mds(config: Path | None, call: Callable[[MdsClient], Awaitable[T]], timeout: float = 10.0) -> T:
-    """Connect to the MDS for a single call, and return its reply."""
+    """Connect to the MDS, run `call` with the client, and return its result."""
 
     async def work() -> T:
         async with connect_mds(config, timeout) as client:
             return await call(client)
 
-    return run(work())
+    return asyncio.run(work())
 
 
 def find_host_socket(explicit: Path | None) -> Path:
@@ -94,23 +87,8 @@ def find_host_socket(explicit: Path | None) -> Path:
     )
 
 
-class VolumeHostClient:
-    """A volume host client that converts gRPC errors into CurveError: `await host.call("Attach", request)`."""
-
-    def __init__(self, stub: volumehost_pb2_grpc.VolumeHostStub, socket: Path) -> None:
-        self._stub = stub
-        self._where = f"volume host {socket}"
-
-    async def call(self, method: str, request: Any, *, timeout: float = 30.0) -> Any:
-        try:
-            return await getattr(self._stub, method)(request, timeout=timeout)
-        except AioRpcError as error:
-            raise from_rpc_error(error, where=self._where) from None
-
-
-@asynccontextmanager
-async def connect_volume_host(explicit: Path | None) -> AsyncIterator[VolumeHostClient]:
-    """Yield a client for this node's volume host, after checking that its socket is accessible."""
+def connect_volume_host(explicit: Path | None, timeout: float = 30.0) -> volumehost_pb2_grpc.VolumeHostAsyncStub:
+    """Return a stub for this node's volume host, after checking that its socket is accessible."""
     socket = find_host_socket(explicit)
     if not socket.exists():
         raise Unavailable(
@@ -120,8 +98,18 @@ async def connect_volume_host(explicit: Path | None) -> AsyncIterator[VolumeHost
         )
     if not os.access(socket, os.W_OK):
         raise CurveError("no permission to use the volume host", where=str(socket), todo="Run as root")
-    async with unix_channel(socket) as channel:
-        yield VolumeHostClient(volumehost_pb2_grpc.VolumeHostStub(channel), socket)
+    return volume_host_stub(socket, timeout)
+
+
+def call_volume_host(
+    socket: Path | None, call: Callable[[volumehost_pb2_grpc.VolumeHostAsyncStub], Awaitable[T]], timeout: float = 30.0
+) -> T:
+    """Run `call` with a stub for this node's volume host, and return its result."""
+
+    async def work() -> T:
+        return await call(connect_volume_host(socket, timeout))
+
+    return asyncio.run(work())
 
 
 def volume_ref(text: str) -> mds_pb2.VolumeRef:

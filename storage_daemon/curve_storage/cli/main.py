@@ -62,7 +62,7 @@ app = typer.Typer(
 attach.register(volume.app)
 clone.register(volume.app)
 app.add_typer(volume.app, name="volume")
-filesystem_partitions.register(filesystem.app)
+filesystem.app.command("partitions")(filesystem_partitions.show_partitions)
 filesystem_space.register(filesystem.app)
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(backup.app, name="backup")

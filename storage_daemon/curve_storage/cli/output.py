@@ -44,7 +44,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         name, out = field.name, _value(field, value)
-        if name.endswith("_ms") and name not in ("session_ttl_ms", "oldest_inflight_ms", "stall_ms"):
+        if name.endswith("_ms") and name != "stall_ms":
             name, out = name.removesuffix("_ms"), format_timestamp(int(value))
         result[name] = out
     return result

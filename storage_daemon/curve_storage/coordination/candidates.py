@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.model import KeyValue
-from curve_storage.coordination.watch import watch
+from curve_storage.coordination.watch import replay
 from curve_storage.errors import CurveError
 
 POLL_SECONDS = 2.5
@@ -60,8 +60,8 @@ class CandidateReader:
         while True:
             with suppress(CurveError):
                 start = (await self.read()).revision + 1
-                async with aclosing(watch(self._client, self._prefix, prefix=True, start_revision=start)) as changes:
-                    async for events in changes:
-                        if events[-1].kv.mod_revision > self._revision:
+                async with aclosing(replay(self._client, self._prefix, start, timeout=None)) as changes:
+                    async for change in changes:
+                        if change.revision > self._revision:
                             await self.read()
             await asyncio.sleep(_RETRY_DELAY_SECONDS)

@@ -1,4 +1,4 @@
-"""The data types of the etcd client: keys, leases, transaction conditions and watch events."""
+"""The data types of the etcd client: keys, leases, and the conditions and results of transactions."""
 
 from __future__ import annotations
 
@@ -54,11 +54,3 @@ class TxnResult:
     succeeded: bool
     revision: int
     found: list[KeyValue | None]
-
-
-@dataclass(frozen=True, slots=True)
-class WatchEvent:
-    """A change reported by a watch. For a deletion, `kv.value` is empty."""
-
-    kind: Literal["put", "delete"]
-    kv: KeyValue

@@ -1,9 +1,8 @@
-"""Watch an etcd key or prefix, delivering changes in revision order even when members fail."""
+"""Watch the etcd keys under a prefix, delivering their changes in revision order."""
 
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
@@ -12,64 +11,7 @@ from grpc import aio
 
 from curve_storage.aio.pacing import batches
 from curve_storage.coordination.etcd import METADATA, EtcdClient, prefix_end
-from curve_storage.coordination.model import WatchEvent
 from curve_storage.errors import Aborted, Unavailable
-
-_PAUSE = 0.2
-
-
-async def watch(
-    client: EtcdClient, key: bytes, *, prefix: bool = False, start_revision: int = 0
-) -> AsyncGenerator[list[WatchEvent], None]:
-    """Yield batches of events from `start_revision` on (0 means now), reconnecting without missing any.
-
-    An unreachable member is detected only by keepalive, after up to 9 s. Callers that cannot wait so long must also
-    poll.
-
-    Raises:
-        Aborted: etcd has compacted events that were not delivered yet. Read all keys again and watch from there.
-    """
-    revision = start_revision
-    full = client.full_key(key)
-    while True:
-        position = client.current
-        member = client.member(position)
-        stream = member.watch.Watch(metadata=METADATA)
-        try:
-            create = rpc.WatchCreateRequest(
-                key=full, range_end=prefix_end(full) if prefix else b"", start_revision=revision
-            )
-            await stream.write(rpc.WatchRequest(create_request=create))
-            while True:
-                reply = await stream.read()
-                if reply is aio.EOF:
-                    raise Unavailable("the etcd watch stream ended unexpectedly")
-                if reply.compact_revision:
-                    raise Aborted(
-                        f"cannot watch for changes: etcd compacted revision {revision}",
-                        where=key.decode(errors="replace"),
-                        todo="Read again",
-                    )
-                if reply.canceled:
-                    raise Unavailable(reply.cancel_reason or "the watch was cancelled")
-                if reply.created:
-                    # Fix the start revision now, so that a reconnect does not skip the events in between.
-                    revision = revision or int(reply.header.revision) + 1
-                    continue
-                if reply.events:
-                    events = [_event(client, event) for event in reply.events]
-                    revision = events[-1].kv.mod_revision + 1
-                    yield events
-        except (aio.AioRpcError, aio.UsageError, Unavailable, asyncio.InvalidStateError):
-            client.fail_over(position)
-            await asyncio.sleep(_PAUSE * random.uniform(0.5, 1.0))
-        # gRPC also raises this when the channel is closed while the stream is open.
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is None or task.cancelling() or not stream.cancelled():
-                raise
-        finally:
-            stream.cancel()
 
 
 class Change(NamedTuple):
@@ -81,10 +23,14 @@ class Change(NamedTuple):
     deleted: bool
 
 
-async def replay(client: EtcdClient, prefix: bytes, start_revision: int, timeout: float) -> AsyncGenerator[Change]:
-    """Yield the changes under `prefix` from `start_revision` on. Unlike `watch`, this never reconnects.
+async def replay(
+    client: EtcdClient, prefix: bytes, start_revision: int, timeout: float | None
+) -> AsyncGenerator[Change]:
+    """Yield the changes under `prefix` from `start_revision` on, without ever reconnecting.
 
     All changes therefore come from one etcd process, and belong to the same history even if etcd is restored.
+    Without a `timeout`, an unreachable member is detected only by keepalive, after up to 9 s. Callers that cannot wait
+    so long must also poll.
 
     Raises:
         Aborted: etcd has compacted the revision.
@@ -124,7 +70,3 @@ async def replay(client: EtcdClient, prefix: bytes, start_revision: int, timeout
         raise Unavailable(f"cannot watch etcd: {cause}", where=f"etcd {member.address}") from error
     finally:
         stream.cancel()
-
-
-def _event(client: EtcdClient, event: rpc.Event) -> WatchEvent:
-    return WatchEvent("delete" if event.type == rpc.Event.DELETE else "put", client.key_value(event.kv))

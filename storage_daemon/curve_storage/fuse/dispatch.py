@@ -91,11 +91,6 @@ async def _readdir(ops: Operations, request: Request, ino: int, body: memoryview
     return encode_entries(await ops.readdir(request, ino, fields[1]), fields[1], fields[2])
 
 
-async def _flush(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
-    await ops.flush(request, ino, abi.FLUSH_IN.unpack_from(body)[0])
-    return b""
-
-
 async def _fsync(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     handle, flags, _ = abi.FSYNC_IN.unpack_from(body)
     await ops.fsync(request, ino, handle, bool(flags & 1))
@@ -131,7 +126,6 @@ HANDLERS: dict[int, Handler] = {
     abi.Opcode.OPEN: _open,
     abi.Opcode.OPENDIR: _opendir,
     abi.Opcode.READDIR: _readdir,
-    abi.Opcode.FLUSH: _flush,
     abi.Opcode.FSYNC: _fsync,
     abi.Opcode.FSYNCDIR: _reply_empty,
     abi.Opcode.RELEASE: _release,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +19,6 @@ SHARED_TYPE = "fuse.curvefs"
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
 _MNT_DETACH = 2
-_EBUSY, _EINVAL, _ENOENT = 16, 22, 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -80,12 +80,12 @@ def unmount(target: Path, *, lazy: bool = False) -> None:
     if _libc.umount2(os.fsencode(target), _MNT_DETACH if lazy else 0) == 0:
         return
     code = ctypes.get_errno()
-    if code == _EBUSY:
+    if code == errno.EBUSY:
         raise InUse(
             "cannot unmount: the mount is in use",
             where=str(target),
             todo="Stop the processes that use it, or force the operation",
         )
-    if code in (_EINVAL, _ENOENT):
+    if code in (errno.EINVAL, errno.ENOENT):
         raise NotFound("cannot unmount: nothing is mounted at this path", where=str(target))
     raise CurveError(f"cannot unmount: {os.strerror(code)}", where=str(target))

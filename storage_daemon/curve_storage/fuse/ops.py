@@ -153,10 +153,6 @@ class Operations:
         The session calls this after each batch of requests that it reads from the kernel.
         """
 
-    async def flush(self, request: Request, inode: int, handle: int) -> None:
-        """Handle the closing of one file descriptor of an open file."""
-        _unsupported()
-
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
         _unsupported()
 

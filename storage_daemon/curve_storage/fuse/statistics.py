@@ -8,28 +8,25 @@ from curve_storage.telemetry.latencies import Latencies
 
 
 class RequestStatistics(Latencies):
-    """A latency histogram that also tracks the bytes transferred and the longest duration."""
+    """A latency histogram that also tracks the bytes transferred."""
 
-    __slots__ = ("bytes", "longest")
+    __slots__ = ("bytes",)
 
     def __init__(self) -> None:
         super().__init__()
         self.bytes = 0
-        self.longest = 0.0
 
     def record(self, seconds: float, size: int) -> None:
         """Record a completed request that took `seconds` and transferred `size` bytes."""
         self.observe(seconds)
         self.bytes += size
-        if seconds > self.longest:
-            self.longest = seconds
 
     @property
     def total(self) -> int:
         return sum(self.counts)
 
     def as_dict(self) -> dict[str, Any]:
-        return {"counts": list(self.counts), "seconds": self.seconds, "bytes": self.bytes, "longest": self.longest}
+        return {"counts": list(self.counts), "seconds": self.seconds, "bytes": self.bytes}
 
 
 class SessionStatistics:

@@ -31,24 +31,6 @@ MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
 
 
-class Fencer(Protocol):
-    """The interface for sending fencing, chunk deletion and leader transfer requests to copysets."""
-
-    async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
-        """Make each copyset commit the volume's new epoch, so that it rejects writers with an older one.
-
-        Raises:
-            Unavailable: A copyset cannot be reached within `timeout` seconds.
-        """
-        ...
-
-    async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
-        """Delete these chunks of a removed volume from a copyset."""
-
-    async def request_leader_transfer(self, key: CopysetKey, successors: list[int]) -> None:
-        """Request that one of the given members become the copyset's leader."""
-
-
 class Signer(Protocol):
     """Signs access tokens. `wire.token.Keyring` implements it."""
 
@@ -64,7 +46,6 @@ class MdsContext:
     state: ClusterState
     signer: Signer
     rng: random.Random
-    fencer: Fencer | None = None
     master_keys: MasterKeys = field(default_factory=MasterKeys)
     # One lock per volume or directory ID. It is held for every change of that entry, and is taken before `directories`.
     locks: KeyedLocks = field(default_factory=KeyedLocks)

@@ -99,6 +99,11 @@ class CopysetCaller:
         return self._slots[key[0] if self._locate(key).is_local else 0]
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
+        """Make each copyset commit the volume's new epoch, so that it rejects writers with an older one.
+
+        Raises:
+            Unavailable: A copyset cannot be reached within `timeout` seconds.
+        """
         deadline = self._clock.monotonic() + timeout
         results = await asyncio.gather(
             *(self._fence_one(volume, epoch, key, deadline) for key in copysets), return_exceptions=True
@@ -124,6 +129,7 @@ class CopysetCaller:
             await self.call(key, MessageType.FENCE, meta, deadline)
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
+        """Delete these chunks of a removed volume from a copyset."""
         meta = msgspec.msgpack.encode({"group": group_id(*copyset), "volume": volume, "chunks": chunks})
         async with self._slot(copyset):
             await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)

@@ -61,11 +61,6 @@ ERROR_LOG_INTERVAL = 10.0
 SHUTDOWN_TIMEOUT = 1.5
 """Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
-OWN_TOKEN_TTL = 86400.0
-"""Lifetime in seconds of the token with which the MDS calls chunkservers.
-
-It is much longer than typical clock skew, because a chunkserver may not have received the cluster time yet.
-"""
 
 
 class MdsDaemon:
@@ -80,7 +75,7 @@ class MdsDaemon:
         self._election = EtcdElection(
             self._etcd, ELECTION_KEY, config.name, config.advertise, config.election_ttl, clock, level=LEVEL
         )
-        self._transport = WireTransport(self._keyring, clock, name=config.name, ttl=OWN_TOKEN_TTL, tls=config.tls)
+        self._transport = WireTransport(self._keyring, clock, name=config.name, tls=config.tls)
         self._metrics = MdsMetrics(
             lambda: self._term if self._election.is_leader() else None, lambda: not self._etcd_error
         )

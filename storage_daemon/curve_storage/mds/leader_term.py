@@ -7,6 +7,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from curve_storage.aio.tasks import TaskSet
@@ -95,20 +96,20 @@ class LeaderTerm:
             self.context.master_keys = master_keys
         if on_event is not None:
             self.context.on_event = on_event
-        self.context.fencer = caller = CopysetCaller(transport, self._locate, clock)
+        caller = CopysetCaller(transport, self._locate, clock)
         self.sessions = Sessions(self.context)
         # Restart the session timers when the MDS begins to serve volumes, because no client could renew its session
         # before then.
         self.version_guard = MetadataVersionGuard(self.context, transport, on_confirmed=self._restart_timers)
         self.namespace = Namespace(self.context, self.sessions)
-        self.attachments = Attachments(self.context, self.namespace, self.sessions)
+        self.attachments = Attachments(self.context, caller, self.namespace, self.sessions)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
         self.facts = facts.FactRecorder(self.context, caller)
         cuts = Cuts(self.context, caller, self.facts)
         self.segments = Segments(
-            self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
+            self.context, caller, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
         )
         self.instant_restores = InstantRestores(self.context, self.segments)
         self.flushes = Flushes(self.context.rng)
@@ -133,7 +134,8 @@ class LeaderTerm:
         self.topology = TopologyRegistry(self.context, self.version_guard)
         self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
         self.scheduler_loop = SchedulerLoop(self.context)
-        self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace, self.facts)
+        self._replace_isolated_leaders = partial(isolated_leaders.replace_isolated_leaders, self.context, caller)
+        self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.namespace, self.facts)
         self.filesystems = FilesystemRegistry(self.context)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
@@ -184,13 +186,7 @@ class LeaderTerm:
             self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
             self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.garbage_collector.limit_trashed_segments))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
-            self._spawn(
-                self._loop(
-                    "leaders",
-                    isolated_leaders.INTERVAL,
-                    lambda: isolated_leaders.replace_isolated_leaders(self.context),
-                )
-            )
+            self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
         return count
 
     def _restart_timers(self) -> None:

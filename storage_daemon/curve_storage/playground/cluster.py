@@ -15,8 +15,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from grpc.aio import AioRpcError
-
 from curve_storage import keyring
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
@@ -41,17 +39,15 @@ from curve_storage.playground.processes import (
     find_marked,
     holds_open,
     is_alive,
-    kill,
     spawn,
     terminate,
     usage,
 )
 from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.programs import check_server_extra
-from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
-from curve_storage.rpc.channel import unix_channel
-from curve_storage.rpc.errors import from_rpc_error
+from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, format_size
 
 POLL_INTERVAL = 0.1
@@ -230,9 +226,7 @@ class Playground:
         started = []
         environment = {k: v for k, v in os.environ.items() if not k.startswith("CURVE_")} | self.environment
         environment[MARK] = layout.state.mark
-        unrecorded = [
-            known for known in find_marked(layout.state.mark) if known not in self._recorded_processes(layout)
-        ]
+        unrecorded = self._unrecorded_processes(layout)
         for program in layout.programs().values():
             if program.name in leave or is_alive(layout.state.identity(program.name)):
                 continue
@@ -361,14 +355,14 @@ class Playground:
         if cleanup.loops_under(root) or cleanup.fuse_mounts(root):
             self._progress("removing mounts left over from a crash")
             host = layout.state.identity("volumehost")
-            others = [
-                known for known in find_marked(layout.state.mark) if known not in self._recorded_processes(layout)
-            ]
+            others = self._unrecorded_processes(layout)
             terminate([*others, *([host] if host is not None else [])], timeout=1.0)
             cleanup.clean(root)
 
-    def _recorded_processes(self, layout: PlaygroundLayout) -> set[ProcessIdentity]:
-        return {known for name in layout.state.processes if (known := layout.state.identity(name)) is not None}
+    def _unrecorded_processes(self, layout: PlaygroundLayout) -> list[ProcessIdentity]:
+        """Return the playground's processes that the state file does not list, such as the data processes."""
+        recorded = {layout.state.identity(name) for name in layout.state.processes}
+        return [known for known in find_marked(layout.state.mark) if known not in recorded]
 
     # ---- Waiting for readiness
 
@@ -446,12 +440,7 @@ class Playground:
 
     async def _wait_for_volumehost(self, layout: PlaygroundLayout, deadline: float) -> None:
         async def answers() -> str | None:
-            async with unix_channel(layout.host_socket) as channel:
-                stub = volumehost_pb2_grpc.VolumeHostStub(channel)
-                try:
-                    await stub.Info(volumehost_pb2.InfoRequest(), timeout=2.0)
-                except AioRpcError as error:
-                    raise from_rpc_error(error, where=str(layout.host_socket)) from None
+            await volume_host_stub(layout.host_socket).Info(volumehost_pb2.InfoRequest(), timeout=2.0)
             return None
 
         await self._wait_until("the volume host", layout, deadline, answers)
@@ -527,8 +516,7 @@ class Playground:
 
     def _stop_all(self, layout: PlaygroundLayout) -> list[str]:
         """Stop all processes in reverse order of startup, so that none loses a dependency while it is running."""
-        recorded = self._recorded_processes(layout)
-        data = [known for known in find_marked(layout.state.mark) if known not in recorded]
+        data = self._unrecorded_processes(layout)
         left: list[ProcessIdentity] = []
         host = layout.state.identity("volumehost")
         if host is not None:
@@ -549,12 +537,6 @@ class Playground:
             for known in dict.fromkeys(left)
             if is_alive(known)
         ]
-
-    def kill_all(self) -> int:
-        """Send SIGKILL to all processes to simulate a crash, wait for them to exit, and return their number."""
-        processes = self.processes()
-        kill(processes)
-        return len(processes)
 
     def _own_entries(self) -> list[Path]:
         return sorted(entry for entry in self.directory.iterdir() if _OWN_NAME.fullmatch(entry.name))

@@ -15,9 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
-
-from grpc.aio import AioRpcError
+from typing import Protocol, TypeVar
 
 from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.client.cluster import Cluster
@@ -36,9 +34,8 @@ from curve_storage.playground.cluster import Playground, PlaygroundOptions
 from curve_storage.playground.dashboard import BackgroundDashboard
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.playground.processes import kill
-from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2, volumehost_pb2_grpc
-from curve_storage.rpc.channel import unix_channel
-from curve_storage.rpc.errors import from_rpc_error
+from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, format_size
 
 VOLUME = "/playground-demo"
@@ -191,6 +188,7 @@ class _Demo:
         self._playground = playground
         self._layout = playground.layout()
         self._cluster = cluster
+        self._host = volume_host_stub(self._layout.host_socket, timeout)
         self._reporter = reporter
         self._timeout = timeout
         self._volume = mds_pb2.VolumeRef(path=VOLUME)
@@ -258,7 +256,7 @@ class _Demo:
         request = volumehost_pb2.AttachRequest(
             volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=backend
         )
-        attachment: volumehost_pb2.Attachment = (await self._call_host("Attach", request)).attachment
+        attachment: volumehost_pb2.Attachment = (await self._host.Attach(request)).attachment
         return attachment
 
     async def _create_volume(self) -> Device:
@@ -287,7 +285,7 @@ class _Demo:
             for path in self._mount_points:
                 path.mkdir(parents=True, exist_ok=True)
                 request = volumehost_pb2.MountRequest(filesystem=FILESYSTEM, path=str(path))
-                await self._call_host("MountFilesystem", request)
+                await self._host.MountFilesystem(request)
         except FailedPrecondition as error:
             self._reporter.skipped(f"No shared file system: {error.what}")
             return False
@@ -308,10 +306,9 @@ class _Demo:
     async def remove_data(self) -> None:
         """Unmount, detach and delete the demo's file system, snapshot and volumes, as far as they exist."""
         if self._layout.state.metaservers:
-            for mount in (await self._call_host("ListMounts", volumehost_pb2.ListRequest())).mounts:
+            for mount in (await self._host.ListMounts(volumehost_pb2.ListRequest())).mounts:
                 if mount.filesystem == FILESYSTEM:
-                    request = volumehost_pb2.UnmountRequest(path=mount.path, force=True)
-                    await self._call_host("UnmountFilesystem", request)
+                    await self._host.UnmountFilesystem(volumehost_pb2.UnmountRequest(path=mount.path, force=True))
             with suppress(NotFound):
                 await lifecycle.delete(self._cluster, FILESYSTEM)
         await self._remove_volume(mds_pb2.VolumeRef(path=CLONE))
@@ -323,7 +320,7 @@ class _Demo:
         namespace = self._cluster.mds.namespace
         with suppress(NotFound):
             volume = (await namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
-            await self._call_host("Detach", volumehost_pb2.DetachRequest(volume_id=volume.id, force=True))
+            await self._host.Detach(volumehost_pb2.DetachRequest(volume_id=volume.id, force=True))
             await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=ref, node=NODE))
             await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=ref, force=True))
 
@@ -340,11 +337,3 @@ class _Demo:
             raise DeadlineExceeded(f"{action} took longer than {self._timeout:g} s", todo=_SEE_LOGS) from None
         except OSError as error:
             raise CurveError(f"{action} failed: {error}", todo=_SEE_LOGS) from error
-
-    async def _call_host(self, method: str, request: Any) -> Any:
-        async with unix_channel(self._layout.host_socket) as channel:
-            call = getattr(volumehost_pb2_grpc.VolumeHostStub(channel), method)
-            try:
-                return await call(request, timeout=self._timeout)
-            except AioRpcError as error:
-                raise from_rpc_error(error, where="volume host") from None

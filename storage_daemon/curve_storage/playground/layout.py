@@ -95,7 +95,7 @@ def needed_ports(state: PlaygroundState) -> list[str]:
     return found
 
 
-def choose_ports(state: PlaygroundState, *, replace_taken: bool, rng: random.Random | None = None) -> None:
+def choose_ports(state: PlaygroundState, *, replace_taken: bool) -> None:
     """Assign a free port to each listener that has none. With `replace_taken`, also replace ports that are in use.
 
     The ports are below the kernel's ephemeral range, because an outgoing connection could otherwise take the port of a
@@ -104,43 +104,28 @@ def choose_ports(state: PlaygroundState, *, replace_taken: bool, rng: random.Ran
     Raises:
         ResourceExhausted: No port is free.
     """
-    rng = rng or random.Random()
-    held: list[socket.socket] = []
-    try:
-        for name in needed_ports(state):
-            port = state.ports.get(name, 0)
-            if port and (not replace_taken or _free(port, held)):
-                continue
-            candidates = [n for n in rng.sample(PORTS, 2000) if n not in state.ports.values()]
-            found = next((n for n in candidates if _free(n, held)), None)
-            if found is None:
-                raise ResourceExhausted(
-                    "no free port is available for the playground",
-                    where=f"{HOST}:{PORTS.start}-{PORTS.stop - 1}",
-                    todo="Stop other programs that listen in this range",
-                )
-            state.ports[name] = found
-    finally:
-        for sock in held:
-            sock.close()
+    for name in needed_ports(state):
+        port = state.ports.get(name, 0)
+        if port and (not replace_taken or _is_free(port)):
+            continue
+        candidates = [n for n in random.sample(PORTS, 2000) if n not in state.ports.values()]
+        found = next((n for n in candidates if _is_free(n)), None)
+        if found is None:
+            raise ResourceExhausted(
+                "no free port is available for the playground",
+                where=f"{HOST}:{PORTS.start}-{PORTS.stop - 1}",
+                todo="Stop other programs that listen in this range",
+            )
+        state.ports[name] = found
 
 
-def _listening(port: int) -> socket.socket:
-    sock = socket.socket()
-    try:
+def _is_free(port: int) -> bool:
+    with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind((HOST, port))
-    except OSError:
-        sock.close()
-        raise
-    return sock
-
-
-def _free(port: int, held: list[socket.socket]) -> bool:
-    try:
-        held.append(_listening(port))
-    except OSError:
-        return False
+        try:
+            sock.bind((HOST, port))
+        except OSError:
+            return False
     return True
 
 

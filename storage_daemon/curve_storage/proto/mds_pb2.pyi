@@ -1096,7 +1096,6 @@ class OpenVolumeReply(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
-    TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     DATA_KEY_FIELD_NUMBER: _builtins.int
     session: _builtins.str
     session_ttl_ms: _builtins.int
@@ -1104,7 +1103,6 @@ class OpenVolumeReply(_message.Message):
     generation: _builtins.int
     token: _builtins.bytes
     """The access token for the chunkservers' data ports."""
-    token_expires_ms: _builtins.int
     data_key: _builtins.bytes
     """Secret. It is empty if the volume is not encrypted."""
     @_builtins.property
@@ -1118,12 +1116,11 @@ class OpenVolumeReply(_message.Message):
         epoch: _builtins.int = ...,
         generation: _builtins.int = ...,
         token: _builtins.bytes = ...,
-        token_expires_ms: _builtins.int = ...,
         data_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "epoch", b"epoch", "generation", b"generation", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "epoch", b"epoch", "generation", b"generation", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1161,9 +1158,7 @@ class RefreshSessionReply(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
-    TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
-    token_expires_ms: _builtins.int
     @_builtins.property
     def volume(self) -> Global___Volume:
         """Its size may have increased."""
@@ -1173,11 +1168,10 @@ class RefreshSessionReply(_message.Message):
         *,
         volume: Global___Volume | None = ...,
         token: _builtins.bytes = ...,
-        token_expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2847,28 +2841,6 @@ class FeatureLevel(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeatureLevel: _TypeAlias = FeatureLevel  # noqa: Y015
-
-@_typing.final
-class LeaderReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    address: _builtins.str
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        address: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LeaderReply: _TypeAlias = LeaderReply  # noqa: Y015
 
 @_typing.final
 class ListNodesRequest(_message.Message):

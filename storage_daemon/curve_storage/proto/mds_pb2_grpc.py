@@ -1600,11 +1600,6 @@ class AdminStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.StatusReply.FromString,
                 _registered_method=True)
-        self.GetLeader = channel.unary_unary(
-                '/curve.mds.v1.Admin/GetLeader',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.LeaderReply.FromString,
-                _registered_method=True)
         self.RaiseFeatureLevel = channel.unary_unary(
                 '/curve.mds.v1.Admin/RaiseFeatureLevel',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
@@ -1654,13 +1649,6 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetLeader(self, request, context):
-        """Served by every MDS, not only the leader.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def RaiseFeatureLevel(self, request, context):
         """Raises the level without the configured delay.
         """
@@ -1700,11 +1688,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetStatus,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.StatusReply.SerializeToString,
-            ),
-            'GetLeader': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetLeader,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.LeaderReply.SerializeToString,
             ),
             'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseFeatureLevel,
@@ -1874,33 +1857,6 @@ class Admin:
             '/curve.mds.v1.Admin/GetStatus',
             curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.StatusReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetLeader(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.mds.v1.Admin/GetLeader',
-            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
-            curve__storage_dot_proto_dot_mds__pb2.LeaderReply.FromString,
             options,
             channel_credentials,
             insecure,

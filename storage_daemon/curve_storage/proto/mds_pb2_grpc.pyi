@@ -395,8 +395,6 @@ class AdminStub:
     FenceNode: _grpc.UnaryUnaryMultiCallable[_mds_pb2.FenceNodeRequest, _mds_pb2.FenceNodeReply]
     """Starts new epochs. The volumes stay attached."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.StatusReply]
-    GetLeader: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.LeaderReply]
-    """Served by every MDS, not only the leader."""
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.FeatureLevel]
     """Raises the level without the configured delay."""
 
@@ -412,8 +410,6 @@ class AdminAsyncStub(AdminStub):
     FenceNode: _aio.UnaryUnaryMultiCallable[_mds_pb2.FenceNodeRequest, _mds_pb2.FenceNodeReply]  # type: ignore[assignment]
     """Starts new epochs. The volumes stay attached."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.StatusReply]  # type: ignore[assignment]
-    GetLeader: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.LeaderReply]  # type: ignore[assignment]
-    """Served by every MDS, not only the leader."""
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.FeatureLevel]  # type: ignore[assignment]
     """Raises the level without the configured delay."""
 
@@ -462,14 +458,6 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.Empty,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.StatusReply, _abc.Awaitable[_mds_pb2.StatusReply]]: ...
-
-    @_abc_1.abstractmethod
-    def GetLeader(
-        self,
-        request: _mds_pb2.Empty,
-        context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.LeaderReply, _abc.Awaitable[_mds_pb2.LeaderReply]]:
-        """Served by every MDS, not only the leader."""
 
     @_abc_1.abstractmethod
     def RaiseFeatureLevel(

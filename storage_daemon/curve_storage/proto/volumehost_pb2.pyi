@@ -77,7 +77,7 @@ class AttachRequest(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     path: _builtins.str
-    """The volume's path in the MDS namespace. Used if volume_id is 0."""
+    """The volume's path in the MDS namespace, if known. It names the NBD export."""
     epoch: _builtins.int
     """As returned by AttachVolume. 0 means the current epoch."""
     backend: Global___Backend.ValueType
@@ -367,64 +367,6 @@ class ListReply(_message.Message):
 Global___ListReply: _TypeAlias = ListReply  # noqa: Y015
 
 @_typing.final
-class StatsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___StatsRequest: _TypeAlias = StatsRequest  # noqa: Y015
-
-@_typing.final
-class StatsReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ATTACHMENT_FIELD_NUMBER: _builtins.int
-    READS_FIELD_NUMBER: _builtins.int
-    WRITES_FIELD_NUMBER: _builtins.int
-    READ_BYTES_FIELD_NUMBER: _builtins.int
-    WRITE_BYTES_FIELD_NUMBER: _builtins.int
-    INFLIGHT_FIELD_NUMBER: _builtins.int
-    OLDEST_INFLIGHT_MS_FIELD_NUMBER: _builtins.int
-    reads: _builtins.int
-    writes: _builtins.int
-    read_bytes: _builtins.int
-    write_bytes: _builtins.int
-    inflight: _builtins.int
-    oldest_inflight_ms: _builtins.int
-    """The age of the oldest request in flight."""
-    @_builtins.property
-    def attachment(self) -> Global___Attachment: ...
-    def __init__(
-        self,
-        *,
-        attachment: Global___Attachment | None = ...,
-        reads: _builtins.int = ...,
-        writes: _builtins.int = ...,
-        read_bytes: _builtins.int = ...,
-        write_bytes: _builtins.int = ...,
-        inflight: _builtins.int = ...,
-        oldest_inflight_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attachment", b"attachment"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachment", b"attachment", "inflight", b"inflight", "oldest_inflight_ms", b"oldest_inflight_ms", "read_bytes", b"read_bytes", "reads", b"reads", "write_bytes", b"write_bytes", "writes", b"writes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___StatsReply: _TypeAlias = StatsReply  # noqa: Y015
-
-@_typing.final
 class InfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -445,24 +387,17 @@ class InfoReply(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    RESEND_FIELD_NUMBER: _builtins.int
-    MESSAGE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     version: _builtins.str
-    resend: _builtins.bool
-    """The kernel can resend FUSE requests (Linux 6.9), so a data process crash fails no I/O."""
-    message: _builtins.str
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         version: _builtins.str = ...,
-        resend: _builtins.bool = ...,
-        message: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "node", b"node", "resend", b"resend", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

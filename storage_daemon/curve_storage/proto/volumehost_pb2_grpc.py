@@ -64,11 +64,6 @@ class VolumeHostStub:
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.ListReply.FromString,
                 _registered_method=True)
-        self.Stats = channel.unary_unary(
-                '/curve.volumehost.v1.VolumeHost/Stats',
-                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.FromString,
-                _registered_method=True)
         self.Info = channel.unary_unary(
                 '/curve.volumehost.v1.VolumeHost/Info',
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoRequest.SerializeToString,
@@ -136,12 +131,6 @@ class VolumeHostServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Stats(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Info(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -204,11 +193,6 @@ def add_VolumeHostServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.ListReply.SerializeToString,
-            ),
-            'Stats': grpc.unary_unary_rpc_method_handler(
-                    servicer.Stats,
-                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.SerializeToString,
             ),
             'Info': grpc.unary_unary_rpc_method_handler(
                     servicer.Info,
@@ -398,33 +382,6 @@ class VolumeHost:
             '/curve.volumehost.v1.VolumeHost/List',
             curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.SerializeToString,
             curve__storage_dot_proto_dot_volumehost__pb2.ListReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Stats(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.volumehost.v1.VolumeHost/Stats',
-            curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.SerializeToString,
-            curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,7 +38,6 @@ class VolumeHostStub:
     Resize: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ResizeRequest, _volumehost_pb2.AttachReply]
     Upgrade: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]
     List: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]
-    Stats: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.StatsRequest, _volumehost_pb2.StatsReply]
     Info: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]
     MountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]
     UnmountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]
@@ -55,7 +54,6 @@ class VolumeHostAsyncStub(VolumeHostStub):
     Resize: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ResizeRequest, _volumehost_pb2.AttachReply]  # type: ignore[assignment]
     Upgrade: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]  # type: ignore[assignment]
-    Stats: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.StatsRequest, _volumehost_pb2.StatsReply]  # type: ignore[assignment]
     Info: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]  # type: ignore[assignment]
     MountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]  # type: ignore[assignment]
     UnmountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]  # type: ignore[assignment]
@@ -105,13 +103,6 @@ class VolumeHostServicer(metaclass=_abc_1.ABCMeta):
         request: _volumehost_pb2.ListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volumehost_pb2.ListReply, _abc.Awaitable[_volumehost_pb2.ListReply]]: ...
-
-    @_abc_1.abstractmethod
-    def Stats(
-        self,
-        request: _volumehost_pb2.StatsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_volumehost_pb2.StatsReply, _abc.Awaitable[_volumehost_pb2.StatsReply]]: ...
 
     @_abc_1.abstractmethod
     def Info(

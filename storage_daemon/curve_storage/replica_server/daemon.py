@@ -1,6 +1,6 @@
 """The lifecycle that chunkserver and metaserver share: data directory, ports, MDS, Raft host and heartbeats.
 
-A server calls the startup steps in this order: `open`, `connect`, `join`, `create_host`, `serve`, `replay`,
+A server calls the startup steps in this order: `open`, `connect`, `join`, `create_host`, `replay`,
 `start_heartbeats` and `started`. `stop` undoes the steps that have run.
 """
 
@@ -171,7 +171,7 @@ class ReplicaDaemon:
     ) -> RaftHost:
         """Create the component that runs this server's Raft groups. `on_fatal` is called if it fails irrecoverably.
 
-        Do not await between this call and `serve`, so that requests find either no handlers or all of them.
+        Register the server's own handlers before the next await, so that requests find either none or all of them.
         """
         config = self.config
         self.address_book = AddressBook(config.data / ADDRESSES)
@@ -194,11 +194,8 @@ class ReplicaDaemon:
         )
         self.handover = LeaderHandover(self.host, self.channels, self.address_book, self.clock)
         self.closing.push_async_callback(self.handover.stop)
-        return self.host
-
-    def serve(self) -> None:
-        """Register the handler with which a new MDS leader requests an immediate heartbeat from this server."""
         self.server.handle(MessageType.REPORT, self._report, scope="cluster")
+        return self.host
 
     async def replay(self, copysets: Copysets[Any]) -> None:
         """Recover the write-ahead log and start every replica. Raises CurveError or OSError."""
@@ -334,10 +331,6 @@ class ReplicaDaemon:
         if self.failure is not None:
             return str(self.failure)
         return self.status or self._missing()
-
-    @property
-    def ready(self) -> bool:
-        return self._readiness() is None
 
     # ---- stop
 

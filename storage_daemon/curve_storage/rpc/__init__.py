@@ -5,5 +5,6 @@
 - `overload`: detects that calls queue up at a server.
 - `caller_identity`: the role of a caller, taken from its certificate.
 - `mds_client`: stubs that find the leading metadata service (MDS) instance and retry until their deadline.
+- `volumehost_client`: a stub for the volume host on this node.
 - `relay`: forwarding of calls by another MDS instance, for clients that cannot reach the leader.
 """

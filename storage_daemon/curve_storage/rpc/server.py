@@ -47,7 +47,10 @@ _anonymous: WeakKeyDictionary[aio.Server, AnonymousConnections] = WeakKeyDiction
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
-    """Runs each method with its request ID in the log context, and converts its exceptions to gRPC statuses."""
+    """Runs each method with its request ID in the log context, and converts its exceptions to gRPC statuses.
+
+    It does not support methods that take a stream of requests, and Curve serves none.
+    """
 
     def __init__(self, anonymous: AnonymousConnections, overload: OverloadDetector | None = None) -> None:
         self._anonymous = anonymous
@@ -62,24 +65,12 @@ class ErrorInterceptor(aio.ServerInterceptor):
             return None
         method = handler_call_details.method
         request_id = _metadata(handler_call_details, REQUEST_ID_KEY) or secrets.token_hex(8)
+        codec = handler.request_deserializer, handler.response_serializer
         if handler.response_streaming:
-            behaviour = handler.stream_stream if handler.request_streaming else handler.unary_stream
-            wrap_stream = (
-                grpc.stream_stream_rpc_method_handler
-                if handler.request_streaming
-                else grpc.unary_stream_rpc_method_handler
-            )
-            return wrap_stream(
-                self._streaming(behaviour, method, request_id),
-                handler.request_deserializer,
-                handler.response_serializer,
-            )
-        behaviour = handler.stream_unary if handler.request_streaming else handler.unary_unary
-        wrap = (
-            grpc.stream_unary_rpc_method_handler if handler.request_streaming else grpc.unary_unary_rpc_method_handler
-        )
-        call = self._unary(behaviour, method, request_id, _metadata(handler_call_details, TIMEOUT_KEY))
-        return wrap(call, handler.request_deserializer, handler.response_serializer)
+            stream = self._streaming(handler.unary_stream, method, request_id)
+            return grpc.unary_stream_rpc_method_handler(stream, *codec)
+        call = self._unary(handler.unary_unary, method, request_id, _metadata(handler_call_details, TIMEOUT_KEY))
+        return grpc.unary_unary_rpc_method_handler(call, *codec)
 
     def _unary(
         self, behaviour: Any, method: str, request_id: str, timeout_ms: str

@@ -217,16 +217,12 @@ async def _read_volume(reader: SnapshotReader, pieces: Sequence[SourcePiece[int]
     return contents
 
 
-async def clean_up(run: TaskRun) -> None:
+async def clean_up(delete_snapshot: Callable[[TaskRun], Awaitable[None]], run: TaskRun) -> None:
     """Delete a backup task's temporary snapshot, and the backup's index if the task has failed.
 
     The collector deletes the uploaded data later.
     """
-    await run.delete_temporary_snapshot()
-    await delete_if_failed(run)
-
-
-async def delete_if_failed(run: TaskRun) -> None:
+    await delete_snapshot(run)
     if run.task.error and run.task.has_index:
         # If the store refuses the deletion, the index that remains still describes a complete backup.
         with suppress(PermissionDenied):

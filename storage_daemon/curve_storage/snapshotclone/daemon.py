@@ -38,13 +38,13 @@ from curve_storage.snapshotclone.supervisor import Supervisor
 from curve_storage.snapshotclone.tasks import TaskTable
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
+from curve_storage.telemetry.scraped import ScrapeCollector
 from curve_storage.wire.channel import split_address
 
 _RETRY_SECONDS = 2.0
 _PROBE_SECONDS = 30.0
 _CHECKS_PER_WRITE = 120
 """A bucket with versioning or object lock keeps every probe, so a working store is written to only once an hour."""
-_METRICS_SECONDS = 2.0
 _RESUME_SECONDS = 60.0
 
 _leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
@@ -119,7 +119,7 @@ class SnapshotCloneDaemon:
                 await rest.start()
                 stack.push_async_callback(rest.stop)
             log.info("the snapshotclone service has started", advertise=config.advertise)
-            await gather_or_cancel([self._lead(), self._probe_store(), self._update_metrics()])
+            await gather_or_cancel([self._lead(), self._probe_store()])
 
     def _get_manager(self) -> Manager:
         if self._manager is None or not self._election.is_leader():
@@ -139,6 +139,7 @@ class SnapshotCloneDaemon:
             schedule = MetadataSchedule(context, self._metadata_store) if self._metadata_store else None
             manager = Manager(context, schedule)
             background = TaskSet()
+            exported: list[ScrapeCollector] = []
             try:
                 if self._repository is not None:
                     self._repository.expire_listing()
@@ -146,21 +147,27 @@ class SnapshotCloneDaemon:
                 replications = ReplicationManager(context, self._replication_store)
                 self._manager, self._replications = manager, replications
                 background.spawn(replications.run())
-                background.spawn(ReplicationMetrics(replications.summarize).run())
+                exported += [manager.runner, ReplicationMetrics(replications.summarize)]
                 background.spawn(self._expire_tasks(manager))
                 background.spawn(Supervisor(context, manager.runner).run())
                 if self._repository is not None:
-                    background.spawn(BackupMetrics(manager.catalog, context).run())
+                    exported.append(backup_metrics := BackupMetrics(manager.catalog, context))
+                    background.spawn(backup_metrics.run())
                     background.spawn(Collector(context).run())
                     background.spawn(self._resume_restores(manager))
                 if schedule is not None:
+                    exported.append(schedule)
                     background.spawn(schedule.run())
+                for collector in exported:
+                    metrics.registry().register(collector)
                 await self._election.wait_lost()
             except CurveError as error:
                 log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))
                 await asyncio.sleep(_RETRY_SECONDS)
             finally:
                 self._manager = None
+                for collector in exported:
+                    metrics.registry().unregister(collector)
                 await manager.runner.close()
                 await background.cancel_and_wait()
 
@@ -203,9 +210,3 @@ class SnapshotCloneDaemon:
                 self._store_error, checks_left = str(error), 0
                 log.warning("cannot use the backup target; will retry", error=str(error))
             await asyncio.sleep(_PROBE_SECONDS)
-
-    async def _update_metrics(self) -> None:
-        while True:
-            await asyncio.sleep(_METRICS_SECONDS)
-            if self._manager is not None:
-                self._manager.runner.update_metrics()

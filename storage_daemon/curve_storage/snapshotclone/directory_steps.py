@@ -140,7 +140,7 @@ async def upload(run: TaskRun) -> None:
 
 async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Add the pages of the task's directory in its snapshot."""
-    source, name = run.task.source, run.task.snapshot or run.temporary_snapshot_name
+    source, name = run.task.source, run.temporary_snapshot_name
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
             raise NotFound(
@@ -210,15 +210,6 @@ async def delete_temporary_snapshot(run: TaskRun) -> None:
         with suppress(NotFound):
             async with admin_access(run.context.cluster, run.task.source.filesystem) as (_, metadata):
                 await catalog.delete(metadata, run.temporary_snapshot_name)
-
-
-async def clean_up(run: TaskRun) -> None:
-    """Delete a backup task's temporary snapshot, and the backup's index if the task has failed.
-
-    The collector deletes the uploaded data later.
-    """
-    await delete_temporary_snapshot(run)
-    await backup_steps.delete_if_failed(run)
 
 
 async def delete_orphaned_snapshots(context: TermContext) -> None:

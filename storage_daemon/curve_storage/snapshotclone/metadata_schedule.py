@@ -14,7 +14,7 @@ from curve_storage.errors import Corruption, CurveError, Internal, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.metadata_store import Manifest, MetadataStore
-from curve_storage.telemetry import logs, metrics, scraped
+from curve_storage.telemetry import logs, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 from curve_storage.units import MiB
 
@@ -51,15 +51,11 @@ class MetadataSchedule(ScrapeCollector):
         yield _LAST_SUCCESS.sample(self.newest.created_ms / 1000 if self.newest else self._started)
 
     async def run(self) -> None:
-        """Make the backups that are due, and export their metric, until cancelled."""
-        metrics.registry().register(self)
-        try:
-            # Only the first wait depends on the wall clock, which can therefore delay a backup by one interval at most.
-            await asyncio.sleep(await self._retry(is_first=True))
-            while True:
-                await asyncio.sleep(await self._retry(is_first=False))
-        finally:
-            metrics.registry().unregister(self)
+        """Make the backups that are due, until cancelled."""
+        # Only the first wait depends on the wall clock, which can therefore delay a backup by one interval at most.
+        await asyncio.sleep(await self._retry(is_first=True))
+        while True:
+            await asyncio.sleep(await self._retry(is_first=False))
 
     async def _retry(self, *, is_first: bool) -> float:
         """Try until there is a recent backup, and return the seconds until the next one is due."""

@@ -12,7 +12,7 @@ from curve_storage.errors import CurveError
 from curve_storage.snapshotclone.catalog import Catalog
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.format import BackupHeader
-from curve_storage.telemetry import claims, metrics, scraped
+from curve_storage.telemetry import claims, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
 _POLL_SECONDS = 5.0
@@ -35,22 +35,18 @@ class BackupMetrics(ScrapeCollector):
         self._newest: dict[str, BackupHeader] = {}
 
     async def run(self) -> None:
-        """Export the metrics until cancelled. S3 bills for requests, so it is listed again only after a task ends."""
+        """Count the backups until cancelled. S3 bills for requests, so it is listed again only after a task ends."""
         listed_after: set[tuple[str, str]] | None = None
-        metrics.registry().register(self)
-        try:
-            while True:
-                await asyncio.sleep(_POLL_SECONDS + self._counts.total() * _POLL_SECONDS_PER_BACKUP)
-                ended: set[tuple[str, str]] = {
-                    (task.id, task.kind) for task in self._context.table.tasks.values() if task.ended
-                }
-                if ended != listed_after:
-                    # The daemon's probe reports an unreachable store.
-                    with suppress(CurveError):
-                        await self._count_own()
-                        listed_after = ended
-        finally:
-            metrics.registry().unregister(self)
+        while True:
+            await asyncio.sleep(_POLL_SECONDS + self._counts.total() * _POLL_SECONDS_PER_BACKUP)
+            ended: set[tuple[str, str]] = {
+                (task.id, task.kind) for task in self._context.table.tasks.values() if task.ended
+            }
+            if ended != listed_after:
+                # The daemon's probe reports an unreachable store.
+                with suppress(CurveError):
+                    await self._count_own()
+                    listed_after = ended
 
     async def _count_own(self) -> None:
         """Leave out the backups of other clusters in the same store, whose volumes may have the same paths."""

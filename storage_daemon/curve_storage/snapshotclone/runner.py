@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -21,7 +21,8 @@ from curve_storage.proto import snapshots_pb2
 from curve_storage.snapshotclone import backup_steps, directory_steps, instant_restore, volume_steps
 from curve_storage.snapshotclone.context import TaskRun, TermContext
 from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, Kind, Task, TaskError
-from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry import logs, metrics, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
 MAX_TASKS = 10_000
 """The limit on the records of tasks. Restores may exceed it by as many again, so that backups cannot keep them out."""
@@ -30,7 +31,7 @@ STEPS: Mapping[Kind, Steps] = {
     "backup": {
         "snapshot": TaskRun.take_snapshot,
         "upload": partial(backup_steps.upload, backup_steps.add_volume_pages),
-        CLEAN_UP: backup_steps.clean_up,
+        CLEAN_UP: partial(backup_steps.clean_up, TaskRun.delete_temporary_snapshot),
     },
     "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": backup_steps.verify},
@@ -54,7 +55,7 @@ DIRECTORY_STEPS: Mapping[Kind, Steps] = {
     "backup": {
         "snapshot": directory_steps.take_snapshot,
         "upload": directory_steps.upload,
-        CLEAN_UP: directory_steps.clean_up,
+        CLEAN_UP: partial(backup_steps.clean_up, directory_steps.delete_temporary_snapshot),
     },
     "delete": {DELETE_SNAPSHOT: directory_steps.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": backup_steps.verify, "check metadata": directory_steps.check_metadata},
@@ -63,7 +64,7 @@ DIRECTORY_STEPS: Mapping[Kind, Steps] = {
 """The same for the tasks that concern a quota directory."""
 INSTANT_STEPS: Steps = {"create": instant_restore.create, "fill": instant_restore.fill}
 
-_unfinished = metrics.gauge(
+_UNFINISHED = scraped.gauge(
     "curve_snapshotclone_tasks", "Unfinished tasks that are running, or waiting after an error", ("kind", "state")
 )
 _finished = metrics.counter(
@@ -97,7 +98,7 @@ def _count_end(task: Task) -> None:
     log.info("a task has ended", task=task.id, kind=task.kind, result=result)
 
 
-class TaskRunner:
+class TaskRunner(ScrapeCollector):
     """Runs all unfinished backup, restore and copy tasks while this instance is the active one."""
 
     def __init__(self, context: TermContext) -> None:
@@ -117,7 +118,6 @@ class TaskRunner:
         self._closed = True
         self._table.close()
         await asyncio.gather(*map(self._interrupt, list(self._running)))
-        self.update_metrics()
 
     def get(self, task_id: str) -> Task:
         """Return a task with its latest progress, or raise NotFound."""
@@ -287,8 +287,8 @@ class TaskRunner:
                 await self._table.remove(task.id)
                 self._ended_at.pop(task.id, None)
 
-    def update_metrics(self) -> None:
+    def samples(self) -> Iterator[Sample]:
         counts = Counter((run.task.kind, "waiting" if run.waiting else "running") for run, _ in self._running.values())
         for kind in STEPS:
             for state in ("running", "waiting"):
-                _unfinished.labels(kind, state).set(counts[kind, state])
+                yield _UNFINISHED.sample(counts[kind, state], kind, state)

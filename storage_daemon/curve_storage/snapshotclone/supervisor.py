@@ -112,6 +112,15 @@ async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict
     return found
 
 
+async def takes_space(context: TermContext, volume_id: int, *, is_full: bool) -> bool:
+    """Return whether a snapshot can be in the way of writes. That of an idle volume is not, even on a full disk."""
+    try:
+        volume = await context.get_volume(mds_pb2.VolumeRef(id=volume_id))
+    except NotFound:
+        return False
+    return bool(volume.open_sessions or (is_full and volume.space.held))
+
+
 class Supervisor:
     """Checks the deadlines of the running tasks and the space that their snapshots take."""
 
@@ -160,21 +169,14 @@ class Supervisor:
         runs = [run for run in self._runner.list_runs() if _holds_snapshot(run.task) and not run.task.source.filesystem]
         disks = await find_short_disks(self._context, [run.task.source.volume_id for run in runs])
         async for run in cooperatively(runs):
-            if (disk := disks.get(run.task.source.volume_id)) is None:
+            volume_id = run.task.source.volume_id
+            if (disk := disks.get(volume_id)) is None:
                 continue
             is_full = disk.used > FULL
             if (self._is_failing(run) and disk.used > NEARLY_FULL_DISK) or (
-                (is_full or disk.is_volume_at_risk) and await self._takes_space(run.task, is_full=is_full)
+                (is_full or disk.is_volume_at_risk) and await takes_space(self._context, volume_id, is_full=is_full)
             ):
                 await self._fail_for_space(run, f"chunkserver {disk.id}", disk.used)
-
-    async def _takes_space(self, task: Task, *, is_full: bool) -> bool:
-        """Return whether a snapshot can be in the way of writes. That of an idle volume is not, even on a full disk."""
-        try:
-            volume = await self._context.get_volume(mds_pb2.VolumeRef(id=task.source.volume_id))
-        except NotFound:
-            return False
-        return bool(volume.open_sessions or (is_full and volume.space.held))
 
     async def check_stores(self) -> None:
         """Fail the backups of shared files whose file system is running out of space."""

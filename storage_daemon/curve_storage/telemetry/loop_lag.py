@@ -35,13 +35,12 @@ class LoopLagMonitor:
         longest: The longest lag so far, in seconds.
     """
 
-    def __init__(self, interval: float = INTERVAL_SECONDS) -> None:
+    def __init__(self) -> None:
         self.longest = 0.0
-        self._interval = interval
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._schedule(self._interval)
+        self._schedule(INTERVAL_SECONDS)
 
     def _schedule(self, pause: float) -> None:
         arguments = time.monotonic(), pause, time.thread_time()
@@ -59,5 +58,5 @@ class LoopLagMonitor:
         if lag > self.longest:
             self.longest = lag
             _longest.set(lag)
-        is_idle = time.thread_time() - cpu_before < _IDLE_CPU_FRACTION * pause and lag < self._interval
-        self._schedule(seconds_to_next_tick(_IDLE_INTERVALS * self._interval, now) if is_idle else self._interval)
+        is_idle = time.thread_time() - cpu_before < _IDLE_CPU_FRACTION * pause and lag < INTERVAL_SECONDS
+        self._schedule(seconds_to_next_tick(_IDLE_INTERVALS * INTERVAL_SECONDS, now) if is_idle else INTERVAL_SECONDS)

@@ -13,16 +13,7 @@ from typing import Any, TypeVar
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.client.config import load_client_config
 from curve_storage.clock import Clock, seconds_to_next_tick
-from curve_storage.errors import (
-    Corruption,
-    CurveError,
-    FailedPrecondition,
-    InvalidArgument,
-    NewerVersion,
-    NotFound,
-    Unavailable,
-)
-from curve_storage.proto import mds_pb2
+from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NewerVersion, NotFound, Unavailable
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import machine_id
@@ -59,14 +50,12 @@ class VolumeHost:
 
     Attributes:
         attachments: The attached volumes, by volume ID.
-        problems: Messages about volumes and mounts that could not be resumed or cleaned up at startup.
         keeper_problem: Why the keeper is unusable, or None.
     """
 
     def __init__(self, config: VolumeHostConfig, clock: Clock) -> None:
         self.config = config
         self.attachments: dict[int, Attachment] = {}
-        self.problems: list[str] = []
         self._newer_version_errors: dict[int, NewerVersion] = {}
         """The errors for volumes whose state was written by a newer version. This version must not touch them."""
         self.keeper_problem: str | None = "the keeper has not been contacted yet"
@@ -102,7 +91,6 @@ class VolumeHost:
                 unreadable.add(volume_id)
                 if isinstance(error, NewerVersion):
                     self._newer_version_errors[volume_id] = error
-                self.problems.append(str(error))
                 _log.error("failed to read the state file of a volume; the volume is not resumed", reason=str(error))
                 continue
             if state is not None:
@@ -110,14 +98,13 @@ class VolumeHost:
         results = await asyncio.gather(*(self._resume(attachment) for attachment in resumed), return_exceptions=True)
         for attachment, result in zip(resumed, results, strict=True):
             if isinstance(result, BaseException):
-                self.problems.append(f"volume {attachment.volume_id}: {result}")
                 _log.error(
                     "failed to resume a volume after a restart of the volume host",
                     volume=attachment.volume_id,
                     reason=repr(result),
                 )
-        self.problems += await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
-        self.problems += await self.mounts.start()
+        await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
+        await self.mounts.start()
         if self.attachments:
             self._context.spare.start()
         self._flusher.ensure_polling()
@@ -256,14 +243,12 @@ class VolumeHost:
     async def attach(
         self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool, shared: bool = False
     ) -> Attachment:
-        """Attach a volume by ID, or by path if the ID is 0. Repeating the call returns the existing attachment.
+        """Attach a volume. Repeating the call returns the existing attachment.
 
         Raises:
             FailedPrecondition: The volume is attached with a newer epoch, another backend or another access mode.
             CurveError: The data process could not open the volume.
         """
-        if not volume_id:
-            volume_id = await self._resolve(path)
         self._refuse_newer(volume_id)
         return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only, shared))
 
@@ -397,15 +382,3 @@ class VolumeHost:
             client = load_client_config(self.config.client)
             self._mds = MdsClient(list(client.mds), tls=client.tls, deadline=_MDS_TIMEOUT)
         return self._mds
-
-    async def _resolve(self, path: str) -> int:
-        """Look up the ID of the volume with this path at the MDS."""
-        if not path:
-            raise InvalidArgument("the request has neither a volume id nor a path", todo="Specify one of them")
-        request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
-        reply = await self._mds_client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
-        if reply.volume.directory:
-            raise InvalidArgument(
-                "the path is a directory, not a volume", where=path, todo="Specify the path of a volume"
-            )
-        return int(reply.volume.id)

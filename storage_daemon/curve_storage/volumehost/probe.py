@@ -15,8 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Internal, NotFound, all_errors
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Internal, NotFound
 from curve_storage.fuse import mount
+from curve_storage.volumehost.ipc.client import decode_error, encode_error
 
 
 async def probe(operation: str, path: Path, *, deadline: float) -> None:
@@ -52,8 +53,7 @@ async def probe(operation: str, path: Path, *, deadline: float) -> None:
     except ValueError as error:
         raise Internal(f"the {operation} helper failed with status {helper.returncode}", where=str(path)) from error
     if "code" in reply:
-        cls = all_errors().get(reply["code"], Internal)
-        raise cls(reply["what"], where=reply["where"], todo=reply["todo"])
+        raise decode_error(reply)
 
 
 def perform(operation: str, path: Path) -> None:
@@ -87,16 +87,12 @@ def main() -> None:
     try:
         perform(operation, path)
     except FileNotFoundError:
-        reply = _encode(NotFound("no such file or directory", where=str(path)))
+        reply = encode_error(NotFound("no such file or directory", where=str(path)))
     except OSError as error:
-        reply = _encode(Internal(f"{operation} failed: {error.strerror}", where=str(path)))
+        reply = encode_error(Internal(f"{operation} failed: {error.strerror}", where=str(path)))
     except CurveError as error:
-        reply = _encode(error)
+        reply = encode_error(error)
     print(json.dumps(reply))
-
-
-def _encode(error: CurveError) -> dict[str, Any]:
-    return {"code": error.code, "what": error.what, "where": error.where, "todo": error.todo}
 
 
 if __name__ == "__main__":

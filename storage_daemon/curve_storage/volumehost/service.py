@@ -10,15 +10,12 @@ from curve_storage import __version__
 from curve_storage.errors import CurveError, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
-from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.state import Backend
 from curve_storage.volumehost.supervisor.supervised import Health, UpgradeResult
 
-_STATS_TIMEOUT = 5.0
-"""Timeout in seconds for fetching statistics from a data process."""
 _BACKENDS = {pb.BACKEND_LOOP: Backend.LOOP, pb.BACKEND_NBD: Backend.NBD}
 _HEALTH = {
     Health.HEALTHY: pb.HEALTH_HEALTHY,
@@ -63,6 +60,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         self._host = host
 
     async def Attach(self, request: pb.AttachRequest, context: Any) -> pb.AttachReply:
+        if not request.volume_id:
+            raise InvalidArgument("the request has no volume ID")
         backend = _BACKENDS.get(request.backend)
         if backend is None:
             raise InvalidArgument(f"unknown attachment backend {request.backend}")
@@ -119,37 +118,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             reply.attachments.append(await self._describe(attachment))
         return reply
 
-    async def Stats(self, request: pb.StatsRequest, context: Any) -> pb.StatsReply:
-        attachment = self._host.get(request.volume_id)
-        report = attachment.report
-        if attachment.process is not None and attachment.process.alive:
-            try:
-                report = await attachment.process.call("ping", timeout=_STATS_TIMEOUT)
-            except Unavailable:
-                # The process is being replaced, so use its last report.
-                pass
-        statistics = report.get("statistics") or {}
-        reads, writes = statistics.get("reads", {}), statistics.get("writes", {})
-        return pb.StatsReply(
-            attachment=await self._describe(attachment),
-            reads=sum(reads.get("counts", ())),
-            writes=sum(writes.get("counts", ())),
-            read_bytes=reads.get("bytes", 0),
-            write_bytes=writes.get("bytes", 0),
-            inflight=report.get("inflight", 0),
-            oldest_inflight_ms=round(report.get("oldest", 0.0) * 1000),
-        )
-
     async def Info(self, request: pb.InfoRequest, context: Any) -> pb.InfoReply:
-        resend = bool(supports_fuse_resend(os.uname().release))
-        messages = list(self._host.problems)
-        if self._host.keeper_problem is not None:
-            messages.append(self._host.keeper_problem)
-        if not resend:
-            messages.append("this kernel (older than Linux 6.9) fails the requests in flight when a data process dies")
-        return pb.InfoReply(
-            node=self._host.config.node, version=__version__, resend=resend, message="; ".join(messages)
-        )
+        return pb.InfoReply(node=self._host.config.node, version=__version__)
 
     async def _describe(self, attachment: Attachment) -> pb.Attachment:
         state, report = attachment.state, attachment.report

@@ -57,11 +57,7 @@ class VolumeProcess(Worker):
                 if arguments.shared:
                     return await self._open_shared()
                 volume = await BlockVolume.open(
-                    self._cluster,
-                    path="" if arguments.volume_id else arguments.path,
-                    volume_id=arguments.volume_id,
-                    epoch=arguments.epoch,
-                    read_only=arguments.read_only,
+                    self._cluster, volume_id=arguments.volume_id, epoch=arguments.epoch, read_only=arguments.read_only
                 )
                 self._encrypt_saved_requests(volume.data_key)
                 return volume
@@ -217,8 +213,8 @@ class VolumeProcess(Worker):
 
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = lifecycle.create_parser("curve-volume", "Serves one volume of this node.")
-    parser.add_argument("--volume-id", type=int, default=0)
-    parser.add_argument("--path", default="", help="path of the volume; used if --volume-id is not given")
+    parser.add_argument("--volume-id", type=int, required=True)
+    parser.add_argument("--path", default="", help="path of the volume, for messages and as the NBD export name")
     parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0 means the current epoch")
     parser.add_argument("--backend", choices=("loop", "nbd"), default="loop")
     parser.add_argument("--nbd-socket", type=Path)
@@ -230,8 +226,6 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
         parser.error("--backend nbd needs --nbd-socket")
     if arguments.backend == "loop" and arguments.descriptor < 0:
         parser.error("--backend loop needs --descriptor")
-    if not arguments.volume_id and not arguments.path:
-        parser.error("one of --volume-id and --path is needed")
     return arguments
 
 

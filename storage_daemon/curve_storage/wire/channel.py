@@ -88,7 +88,7 @@ _Pending = tuple[Outcome, float]
 class _Link(FrameConnection):
     """One established connection of a channel."""
 
-    def __init__(self, channel: _Connector, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
         self._channel = channel
         self.error: CurveError | None = None
@@ -121,8 +121,12 @@ class _Link(FrameConnection):
         self._channel.on_connection_lost(self, error)
 
 
-class _Connector:
-    """Maintains one connection to an address: connects on demand, queues calls meanwhile, and times them out."""
+class Channel:
+    """Sends calls to one address over one connection. Obtain channels from a `ChannelPool`.
+
+    It connects on demand, queues calls meanwhile, and times them out. Calls report errors through their future instead
+    of raising them.
+    """
 
     def __init__(
         self,
@@ -156,6 +160,25 @@ class _Connector:
         return self._link is not None
 
     def call(
+        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"", *, timeout: float
+    ) -> asyncio.Future[Reply]:
+        """Send a request and return a future for the reply. `timeout` is in seconds.
+
+        The future fails with the peer's CurveError, or with Unavailable, Overloaded or DeadlineExceeded. The buffers
+        must have format "B" and must not change until it is done. A request can still be in the send queue after a
+        timeout or a cancellation, so requests must be idempotent.
+        """
+        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._send(type, meta, payload, timeout, future, flush=False)
+        return future
+
+    def begin(
+        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
+    ) -> None:
+        """Send a request like `call`, but write it to the socket now, and deliver the result to `outcome`."""
+        self._send(type, meta, payload, timeout, outcome, flush=True)
+
+    def _send(
         self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer], timeout: float, future: Outcome, flush: bool
     ) -> None:
         loop = self._loop
@@ -189,7 +212,11 @@ class _Connector:
         if deadline < self._sweep_at:
             self._arm(deadline)
 
-    def post(self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer]) -> bool:
+    def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
+        """Send a one-way message now. Returns False if it was dropped because the peer is disconnected or too slow.
+
+        One-way messages arrive in order. Raises InvalidArgument if the message exceeds the size limit of its type.
+        """
         link = self._link
         if link is None:
             self._begin_connecting()
@@ -201,10 +228,11 @@ class _Connector:
             if token is not self._sent_token and token != self._sent_token:
                 self._hello(link, token)
         self._ids += 1
-        link.send(kind, ONEWAY, 0, self._ids, meta, payload, flush=True)
+        link.send(type, ONEWAY, 0, self._ids, meta, payload, flush=True)
         return True
 
     def flush(self) -> None:
+        """Write queued frames to the socket now, instead of in the next iteration of the event loop."""
         if self._link is not None:
             self._link.flush()
 
@@ -387,54 +415,6 @@ class _Connector:
         )
 
 
-class Channel:
-    """Sends calls to one address over one connection. Obtain channels from a `ChannelPool`.
-
-    Calls report errors through their future instead of raising them.
-    """
-
-    def __init__(self, connector: _Connector) -> None:
-        self._connector = connector
-        self.address = connector.address
-
-    @property
-    def connected(self) -> bool:
-        return self._connector.connected
-
-    def call(
-        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"", *, timeout: float
-    ) -> asyncio.Future[Reply]:
-        """Send a request and return a future for the reply. `timeout` is in seconds.
-
-        The future fails with the peer's CurveError, or with Unavailable, Overloaded or DeadlineExceeded. The buffers
-        must have format "B" and must not change until it is done. A request can still be in the send queue after a
-        timeout or a cancellation, so requests must be idempotent.
-        """
-        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._connector.call(type, meta, payload, timeout, future, flush=False)
-        return future
-
-    def begin(
-        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
-    ) -> None:
-        """Send a request like `call`, but write it to the socket now, and deliver the result to `outcome`."""
-        self._connector.call(type, meta, payload, timeout, outcome, flush=True)
-
-    def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
-        """Send a one-way message now. Returns False if it was dropped because the peer is disconnected or too slow.
-
-        One-way messages arrive in order. Raises InvalidArgument if the message exceeds the size limit of its type.
-        """
-        return self._connector.post(type, meta, payload)
-
-    def flush(self) -> None:
-        """Write queued frames to the socket now, instead of in the next iteration of the event loop."""
-        self._connector.flush()
-
-    async def close(self) -> None:
-        await self._connector.close()
-
-
 class ChannelPool:
     """Creates and caches one channel per address.
 
@@ -455,7 +435,7 @@ class ChannelPool:
         existing = self._channels.get(address)
         if existing is None:
             loop = asyncio.get_running_loop()
-            existing = Channel(_Connector(address, self._token, self._client, self._tls, loop))
+            existing = Channel(address, self._token, self._client, self._tls, loop)
             self._channels[address] = existing
         return existing
 

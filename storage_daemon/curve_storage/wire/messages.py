@@ -31,7 +31,7 @@ class MessageType(IntEnum):
     CHUNK_DISCARD = 18
     # CHUNK meta.
     CHUNK_DELETE = 19
-    # msgpack {group, chunk}. The reply is msgpack {exists, sn, length, blocks}.
+    # Reserved. No server handles it.
     CHUNK_INFO = 20
     # msgpack {group, chunk}. The reply's payload is the CRC32C of each block, 4 bytes each.
     CHUNK_CHECKSUMS = 21

@@ -17,7 +17,7 @@ from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import MAX_COMMIT_OPERATIONS, FencedStore
 from curve_storage.coordination.model import Compare
-from curve_storage.coordination.watch import watch
+from curve_storage.coordination.watch import replay
 from curve_storage.errors import InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.mds.state.etcd_store import EtcdStore
 from tests.support.etcd_cluster import EtcdCluster
@@ -80,14 +80,13 @@ async def test_watch_replays_events_from_start_revision(client: EtcdClient) -> N
     revision = await client.put(b"w/1", b"a")
     await client.put(b"w/2", b"b")
     await client.delete(b"w/1")
-    seen = []
-    async with aclosing(watch(client, b"w/", prefix=True, start_revision=revision)) as changes:
-        async with asyncio.timeout(30):
-            async for events in changes:
-                seen += [(event.kind, event.kv.key, event.kv.value) for event in events]
-                if len(seen) == 3:
-                    break
-    assert seen == [("put", b"w/1", b"a"), ("put", b"w/2", b"b"), ("delete", b"w/1", b"")]
+    async with aclosing(replay(client, b"w/", revision, timeout=30)) as changes:
+        seen = [await anext(changes) for _ in range(3)]
+    assert [(each.key, each.value, each.deleted) for each in seen] == [
+        (b"w/1", b"a", False),
+        (b"w/2", b"b", False),
+        (b"w/1", b"", True),
+    ]
 
 
 async def test_lease_renewal_succeeds_after_etcd_restart(tmp_path: Path) -> None:
@@ -103,17 +102,28 @@ async def test_lease_renewal_succeeds_after_etcd_restart(tmp_path: Path) -> None
         await client.close()
 
 
-async def test_watch_resumes_after_its_channel_is_closed(client: EtcdClient) -> None:
+async def test_candidates_are_followed_after_the_channel_is_closed(
+    client: EtcdClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The client closes old channels a few seconds after the endpoints or certificates change."""
-    revision = await client.put(b"w", b"1")
-    async with aclosing(watch(client, b"w", start_revision=revision)) as changes:
-        await anext(changes)
-        waiting, old = asyncio.ensure_future(anext(changes)), client.member(0)
-        await asyncio.sleep(0.05)
-        client.set_endpoints([client.endpoints[0].replace("127.0.0.1", "localhost")])
-        await old.channel.close()
-        await client.put(b"w", b"2")
-        assert (await asyncio.wait_for(waiting, 20))[0].kv.value == b"2"
+    monkeypatch.setattr(candidates, "POLL_SECONDS", 1000.0)
+    reader = candidates.CandidateReader(client, b"w/")
+    following = asyncio.create_task(reader.follow())
+    try:
+        async with asyncio.timeout(20):
+            await reader.next()
+            old = client.member(0)
+            await asyncio.sleep(0.05)
+            client.set_endpoints([client.endpoints[0].replace("127.0.0.1", "localhost")])
+            await old.channel.close()
+            # The listing before the new watch can find the first key, but only that watch can report the second.
+            for count in (1, 2):
+                writing = asyncio.create_task(client.put(b"w/%d" % count, b"a"))
+                while len((await reader.next()).keys) < count:
+                    pass
+                await writing
+    finally:
+        following.cancel()
 
 
 async def test_unreachable_etcd_raises_unavailable() -> None:

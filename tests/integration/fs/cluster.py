@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness.fs_cluster import on_cluster, read_metric
-from curve_storage.cli.connect import connect_volume_host
+from curve_storage.cli.connect import call_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions
 from curve_storage.playground import Playground, PlaygroundOptions
@@ -79,11 +79,8 @@ class FsPlayground:
         return json.loads(self.curve(*arguments, "-o", "json").stdout)
 
     def host(self, method: str, request: Any) -> Any:
-        async def call() -> Any:
-            async with connect_volume_host(self.playground.layout().host_socket) as host:
-                return await host.call(method, request, timeout=TIMEOUT)
-
-        return asyncio.run(call())
+        socket = self.playground.layout().host_socket
+        return call_volume_host(socket, lambda host: getattr(host, method)(request), TIMEOUT)
 
     def on_cluster(self, work: Callable[[Cluster], Any]) -> Any:
         return on_cluster(self.playground.layout(), work)

@@ -120,9 +120,9 @@ class MdsTrio:
         deadline = time.monotonic() + timeout
         while True:
             try:
-                await client.admin.GetStatus(pb.Empty(), timeout=5)
-                reply = await client.admin.GetLeader(pb.Empty(), timeout=5)
-                found = [m for m in self.members if m.address == reply.address and m.process is not None]
+                status = await client.admin.GetStatus(pb.Empty(), timeout=5)
+                leading = [each.address for each in status.mds if each.leader]
+                found = [m for m in self.members if m.address in leading and m.process is not None]
                 if found:
                     return found[0]
             except CurveError:

@@ -103,8 +103,8 @@ async def test_status_and_metrics_report_leader_and_chunkserver_health(
     for member in trio.members:
         one = MdsClient([member.address])
         try:
-            named = await eventually(lambda one=one: one.admin.GetLeader(pb.Empty(), timeout=5))
-            assert named.address == leader.address
+            status = await one.admin.GetStatus(pb.Empty(), timeout=20)
+            assert [m.address for m in status.mds if m.leader] == [leader.address]
             if member is not leader:
                 code, metrics = await asyncio.to_thread(member.page, "/metrics")
                 assert code == 200 and "curve_mds_leader 0.0" in metrics

@@ -115,11 +115,11 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         # Wait until the standby knows the leader.
         await asyncio.sleep(0.2)
     open_to = {
-        "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
+        "viewer": "GetStatus GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
         "ListChunkServers ListCopysets",
-        "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
+        "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets "
         "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch",
-        "chunkserver": "RegisterChunkServer Report Admin/GetLeader GetCopysets ListPools ExtendVolume "
+        "chunkserver": "RegisterChunkServer Report GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment Fetch",
     }
     for method in RULES.keys() - {RELAY}:
@@ -276,7 +276,7 @@ async def test_only_server_certificate_is_trusted_as_server(certificates: dict[s
     port = listen(server, "127.0.0.1:0", certificates[name])
     await server.start()
     client = MdsClient([f"127.0.0.1:{port}"], tls=certificates["a"])
-    answer = await refusal(client.call_instance(client.address, "/curve.mds.v1.Admin/GetLeader", b"", 10))
+    answer = await refusal(client.call_instance(client.address, "/curve.mds.v1.Admin/GetStatus", b"", 10))
     assert (answer is Unavailable) == (name != "chunkserver")
     await client.close()
     await server.stop(0)

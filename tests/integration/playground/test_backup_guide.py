@@ -56,7 +56,7 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
             assert b'curve_snapshotclone_finished_tasks_total{kind="backup",result="done"} 2.0' in page.read()
         await site.cluster.close()
 
-        playground.kill_all()
+        kill(playground.processes())
         await playground.down(delete=True)
         await playground.up(options, timeout=180)
         site = Site(playground, site.store)

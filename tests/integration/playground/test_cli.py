@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
-from curve_storage.playground.processes import is_alive, send
+from curve_storage.playground.processes import is_alive, kill, send
 from curve_storage.units import GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(400)]
@@ -199,7 +199,8 @@ def test_playground_down_cleans_up_after_crash(playground: Playground, curve: An
     named = {row.pid for row in playground.status()}
     (attached,) = json.loads(curve("volume", "attachments", "-o", "json").stdout)
     assert 0 not in named and named | {attached["pid"]} <= {known.pid for known in processes}
-    assert playground.kill_all() > len(named)
+    assert len(processes) > len(named)
+    kill(playground.processes())
     started = time.monotonic()
     asyncio.run(playground.down())
     print(f"down after kill -9 of everything: {time.monotonic() - started:.1f} s")

@@ -14,6 +14,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.integration.playground.checker import Checker
@@ -49,7 +50,8 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
         await checker.write_unwritten(volume, unwritten, LARGE_BLOCKS)
         large = asyncio.ensure_future(checker.write_unwritten(volume, unwritten + LARGE_BLOCKS, LARGE_BLOCKS))
         await asyncio.sleep(rng.uniform(0.0, 0.01))
-        killed = playground.kill_all()
+        killed = playground.processes()
+        kill(killed)
         started = time.monotonic()
         keep_client = rng.random() < 0.5
         if not keep_client:
@@ -71,7 +73,7 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
         async with asyncio.timeout(120):
             compared = await checker.verify(volume)
         print(
-            f"round {crash + 1}: {killed} processes killed, client {'kept' if keep_client else 'killed'}, "
+            f"round {crash + 1}: {len(killed)} processes killed, client {'kept' if keep_client else 'killed'}, "
             f"up again in {up:.1f} s, {compared} blocks as they should be"
         )
     await volume.close()

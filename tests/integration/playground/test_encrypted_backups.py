@@ -13,6 +13,7 @@ import pytest
 from curve_storage import keyring
 from curve_storage.encryption import Sealer
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import format
 from tests.integration.playground.backup_harness import Site, image, until
@@ -61,7 +62,7 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     }
     await site.cluster.close()
 
-    playground.kill_all()
+    kill(playground.processes())
     await playground.down(delete=True)
     changed, exchanged, plain = (site.objects / "index" / each for each in forged.values())
     exchanged.write_bytes(data := changed.read_bytes())

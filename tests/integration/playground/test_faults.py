@@ -103,7 +103,8 @@ async def test_io_continues_while_leader_chunkserver_is_paused(playground: Playg
 
 async def test_io_continues_after_mds_leader_is_killed(playground: Playground) -> None:
     async with loaded(playground, "/kill-mds") as (cluster, _volume, checker):
-        leader = (await cluster.mds.admin.GetLeader(mds_pb2.Empty(), timeout=10)).name
+        status = await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=10)
+        (leader,) = [each.name for each in status.mds if each.leader]
         known = playground.identity(leader)
         assert known is not None and send(known, signal.SIGKILL)
         # I/O to segments that the client already knows does not need the MDS.

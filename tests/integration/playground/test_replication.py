@@ -20,6 +20,7 @@ from bench.harness.cluster import UP_TIMEOUT, BenchmarkCluster, workspace
 from bench.harness.database_jobs import postgres_server
 from bench.peers.sandbox import command
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import kill
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.bucket import PREFIX
 from curve_storage.units import GiB
@@ -103,7 +104,7 @@ def kill_under_load(
             database.wait_for(standby, has_replicated_a_row)
             time.sleep(random.uniform(0, 2 * INTERVAL))
             assert not [each.exception() for each in load if each.done()]
-            primary.playground.kill_all()
+            kill(primary.playground.processes())
         finally:
             is_killed.set()
     return committed

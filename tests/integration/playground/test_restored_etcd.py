@@ -13,6 +13,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.disk.metadata_version import FILE as MARK
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -36,7 +37,7 @@ async def test_mds_refuses_to_serve_metadata_older_than_chunkserver_data(playgro
     etcd, backup, newest = (playground.directory / name for name in ("etcd", "etcd-backup", "etcd-newest"))
     cluster = Cluster(load_client_config(playground.directory / "client.yaml"))
     before = await fill(cluster, "/before", 1)
-    playground.kill_all()
+    kill(playground.processes())
     shutil.copytree(etcd, backup)
     await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
     after = await fill(cluster, "/after", 2)
@@ -47,7 +48,7 @@ async def test_mds_refuses_to_serve_metadata_older_than_chunkserver_data(playgro
         while not all(mark.exists() and mark.stat().st_mtime > changed for mark in marks):
             await asyncio.sleep(0.1)
 
-    playground.kill_all()
+    kill(playground.processes())
     etcd.rename(newest)
     backup.rename(etcd)
     playground.start_missing(layout)
@@ -68,7 +69,7 @@ async def test_mds_refuses_to_serve_metadata_older_than_chunkserver_data(playgro
         with pytest.raises(Unavailable, match="older than the data"):
             await request
 
-    playground.kill_all()
+    kill(playground.processes())
     shutil.rmtree(etcd)
     newest.rename(etcd)
     await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)

@@ -50,6 +50,12 @@ def run(*command: str | Path, check: bool = True, timeout: float = 60) -> str:
     return done.stdout + done.stderr
 
 
+def completed_writes(folder: Path) -> int:
+    """Return how many writes the block device that is mounted at `folder` has completed."""
+    device = folder.stat().st_dev
+    return int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[4])
+
+
 class Node:
     """A node's volume host and descriptor keeper.
 
@@ -229,10 +235,10 @@ class Node:
         run(*command, "--create_only=1")
         # Sync first, so that only fio's own writes are counted below.
         run("sync", "-f", folder)
-        before = self.call("Stats", pb.StatsRequest(volume_id=1)).writes
+        before = completed_writes(folder)
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         self.background.append(process)
-        until(lambda: self.call("Stats", pb.StatsRequest(volume_id=1)).writes > before + 500, "fio writes")
+        until(lambda: completed_writes(folder) > before + 500, "fio writes")
         return process
 
     def fio_result(self, process: subprocess.Popen[str], timeout: float = 120) -> float:

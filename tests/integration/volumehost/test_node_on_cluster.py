@@ -22,7 +22,6 @@ from bench.block.fsync import KINDS, Log
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import CurveError
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
 from curve_storage.proto import volumehost_pb2 as pb
@@ -191,8 +190,7 @@ def test_volume_fenced_by_another_node_fails_io_and_can_be_detached(node: Node) 
     found = node.until(attachment.volume_id, lambda one: one.health == pb.HEALTH_FENCED)
     assert "another node" in found.message
     node.call("Detach", pb.DetachRequest(volume_id=attachment.volume_id))
-    with pytest.raises(CurveError):
-        node.call("Stats", pb.StatsRequest(volume_id=attachment.volume_id))
+    assert attachment.volume_id not in [one.volume_id for one in node.call("List", pb.ListRequest()).attachments]
     node.mds("ReleaseVolume", mds_pb2.ReleaseVolumeRequest(volume=volume))
 
 

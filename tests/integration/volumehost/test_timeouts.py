@@ -154,7 +154,8 @@ async def test_served_orphan_is_not_aborted_because_its_probe_is_slow(
     monkeypatch.setattr(orphans, "probe", time_out)
     held = await asyncio.to_thread(os.open, device.path, os.O_RDWR | os.O_EXCL)
     try:
-        assert await orphans.remove_orphans(host._context, set())
+        await orphans.remove_orphans(host._context, set())
+        assert mounts_of(host)
         await asyncio.to_thread(os.pwrite, held, b"x", 0)
         await asyncio.to_thread(os.fsync, held)
     finally:

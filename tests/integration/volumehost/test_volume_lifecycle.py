@@ -17,9 +17,11 @@ from typing import Any
 import pytest
 
 from curve_storage.block.attach import loop
-from curve_storage.errors import FailedPrecondition, InUse, NotFound, OutOfRange
+from curve_storage.errors import FailedPrecondition, InUse, InvalidArgument, NotFound, OutOfRange
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system import mountinfo
+from curve_storage.system.kernel import supports_fuse_resend
+from tests.integration.volumehost.conftest import until
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
@@ -61,7 +63,9 @@ def test_attach_and_detach_are_idempotent(node: Any, tmp_path: Path) -> None:
         node.call("Detach", pb.DetachRequest(volume_id=1))
     assert remains(node) == []
     with pytest.raises(NotFound):
-        node.call("Stats", pb.StatsRequest(volume_id=1))
+        node.call("Resize", pb.ResizeRequest(volume_id=1))
+    with pytest.raises(InvalidArgument, match="no volume ID"):
+        node.attach(0)
 
 
 def test_attach_with_newer_epoch_replaces_attachment_unless_mounted(node: Any, tmp_path: Path) -> None:
@@ -240,8 +244,7 @@ def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones
     assert unused.backing_file not in [device.backing for device in loop.bound_devices()]
     targets = [str(entry.target) for entry in mountinfo.mounts()]
     assert str(node.root / "volumes/1/mount") not in targets
-    info = node.call("Info", pb.InfoRequest())
-    assert "volume 2 is not attached, but its orphaned device" in info.message
+    assert "volume 2 is not attached, but its orphaned device" in (node.logs / "main.log").read_text()
     (directory / "still").write_text("works")
     command("sync", "-f", directory)
     node.unmount(directory)
@@ -254,15 +257,22 @@ def test_volume_host_reports_statistics_and_metrics(node: Any) -> None:
     node.create(1, 64 * MiB)
     device = node.attach(1).device
     command("dd", "if=/dev/urandom", f"of={device}", "bs=1M", "count=8", "oflag=direct")
-    stats = node.call("Stats", pb.StatsRequest(volume_id=1))
-    assert stats.write_bytes >= 8 * MiB and stats.writes >= 8
-    assert stats.attachment.health == pb.HEALTH_HEALTHY and stats.attachment.version
-    info = node.call("Info", pb.InfoRequest())
-    assert info.node == "n1" and info.message == ""
+    assert node.healthy(1).version
+    assert node.call("Info", pb.InfoRequest()).node == "n1"
     (address,) = node.http_addresses()
-    text = urllib.request.urlopen(f"http://{address}/metrics", timeout=20).read().decode()
-    assert f"curve_volumehost_old_kernel {float(not node.call('Info', pb.InfoRequest()).resend)}" in text
     volume = 'path="/v1",persistentvolume="",persistentvolumeclaim="",volume="1"'
+    written = f'curve_volume_bytes_total{{namespace="",operation="write",{volume}}} '
+
+    def scrape() -> str:
+        return str(urllib.request.urlopen(f"http://{address}/metrics", timeout=20).read().decode())
+
+    def has_counted_the_writes() -> bool:
+        values = [line.removeprefix(written) for line in scrape().splitlines() if line.startswith(written)]
+        return sum(map(float, values)) >= 8 * MiB
+
+    until(has_counted_the_writes, "the metrics include the writes")
+    text = scrape()
+    assert f"curve_volumehost_old_kernel {float(not supports_fuse_resend(os.uname().release))}" in text
     assert f'curve_volume_condition{{condition="healthy",namespace="",{volume}}} 1.0' in text
     assert f'curve_volume_request_seconds_count{{namespace="",operation="write",{volume}}}' in text
     assert urllib.request.urlopen(f"http://{address}/readyz", timeout=20).status == 200

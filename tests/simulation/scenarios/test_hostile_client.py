@@ -102,9 +102,9 @@ def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes() -> None:
         victim, _, chunk = await create(cluster, "/victim")
         volume = attacker._session.volume.id
         await attacker.close()
-        fencer = script.world.term().context.fencer
+        caller = script.world.term().garbage_collector._caller
         leader = next(machine for machine in script.world.mds if machine.daemon._term is script.world.term())
-        leader.process.loop.call_soon(lambda: asyncio.ensure_future(fencer.delete(volume, (1, 1), [chunk], 5.0)))
+        leader.process.loop.call_soon(lambda: asyncio.ensure_future(caller.delete(volume, (1, 1), [chunk], 5.0)))
         await asyncio.sleep(3)
         return bytes(await victim.read(0, BLOCK_SIZE))
 

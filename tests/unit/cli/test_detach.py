@@ -23,12 +23,14 @@ class Node:
         # This many upcoming MDS requests fail.
         self.silent = 0
 
-    async def call(self, method: str, request: Any, timeout: float = 0) -> Any:
-        if method == "Info":
-            return SimpleNamespace(node="n1")
-        if method == "List":
-            found = [volumehost_pb2.Attachment(volume_id=number, path=path) for number, path in self.devices.items()]
-            return SimpleNamespace(attachments=found)
+    async def Info(self, request: Any) -> volumehost_pb2.InfoReply:
+        return volumehost_pb2.InfoReply(node="n1")
+
+    async def List(self, request: Any) -> volumehost_pb2.ListReply:
+        found = [volumehost_pb2.Attachment(volume_id=number, path=path) for number, path in self.devices.items()]
+        return volumehost_pb2.ListReply(attachments=found)
+
+    async def Detach(self, request: Any, timeout: float = 0) -> Any:
         if request.volume_id in self.mounted:
             raise InUse("the device is mounted")
         return self.devices.pop(request.volume_id, None)
@@ -45,8 +47,8 @@ class Node:
         self.released.append(request.volume.id)
 
     async def detach(self, volume: str) -> None:
-        both: Any = SimpleNamespace(namespace=self, call=self.call)
-        await _detach(both, both, volume, force=False)
+        mds: Any = SimpleNamespace(namespace=self)
+        await _detach(mds, self, volume, force=False)
 
 
 @pytest.mark.parametrize("silent", [0, 1])

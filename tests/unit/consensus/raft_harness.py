@@ -54,7 +54,7 @@ class Member:
             sent += ready.messages
             for entry in ready.entries:
                 self.storage.entries[entry.index] = entry
-            if ready.must_persist:
+            if ready.entries or ready.hard_state is not None:
                 if self.persist:
                     self.raft.persisted(ready.number)
                 else:

@@ -394,7 +394,7 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     "key",
     [
         "csi.keeper.image", "csi.volumehost.config", "metrics.podMonitor.enabled", "cluster.storageClasses",
-        "operator.daemonImage", "imagePullSecrets", "imageRegistry",
+        "imagePullSecrets", "imageRegistry",
     ],
 )  # fmt: skip
 def test_values_named_in_the_text_exist(key: str) -> None:

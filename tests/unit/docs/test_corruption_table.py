@@ -63,7 +63,6 @@ NOTHING_TO_LOSE = {
     "curve_storage/fuse/mount.py": "a setting of the kernel",
     "curve_kubectl/probe.py": "temporary files for measurements",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
-    "curve_operator/codegen/crd.py": "generates sources",
     "curve_operator/clients/mds.py": "certificates, from the API server at each start",
 }
 

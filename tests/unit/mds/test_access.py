@@ -63,4 +63,4 @@ def test_role_is_derived_from_certificate_names(
 def test_viewer_may_only_list_and_read_the_status() -> None:
     allowed = {method.rpartition("/")[2] for method, roles in RULES.items() if CallerRole.VIEWER in roles}
     others = {name for name in allowed if not name.startswith("List")}
-    assert others == {"Call", "GetLeader", "GetPlacement", "GetStatus", "Locate"}
+    assert others == {"Call", "GetPlacement", "GetStatus", "Locate"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from typing import Any
 
 import pytest
@@ -184,5 +185,9 @@ async def test_keyed_locks_are_exclusive_and_removed_when_unused() -> None:
     async with locks.hold(1, 2):
         await asyncio.sleep(0)
         blocked.cancel()
-        await asyncio.gather(blocked, return_exceptions=True)
-    assert len(locks) == 0
+        await asyncio.wait([blocked])
+    # The traceback of the cancellation refers to the lock.
+    del blocked
+    await asyncio.sleep(0)
+    gc.collect()
+    assert not locks._locks

@@ -129,7 +129,6 @@ class Dictionary:
         await daemon.connect()
         await daemon.join(lambda: 1000)
         self.host = daemon.create_host(self.disk.failed)
-        daemon.serve()
         await daemon.replay(self.copysets)
         daemon.start_heartbeats(self.copysets, self)
         daemon.started(self.copysets)
@@ -177,7 +176,7 @@ async def test_replicas_with_a_custom_state_machine_survive_a_restart_and_can_be
     first = Dictionary(config)
     heard.orders = [Order(kind=Order.CREATE, pool_id=1, copyset_id=7, members=[4], epoch=1)]
     await first.start()
-    assert first.daemon.ready
+    assert first.daemon._readiness() is None
     await until(lambda: GROUP in first.copysets.by_group and first.host.status(GROUP).role is Role.LEADER)
     assert await first.host.propose(GROUP, b"curve", b"a line") == 1
     await until(lambda: first.copysets.by_group[GROUP].durable)
@@ -202,7 +201,7 @@ async def test_replicas_with_a_custom_state_machine_survive_a_restart_and_can_be
     second.failed(DiskFailed("broken"))
     await until(lambda: heard.beats[-1].disk == mds_pb2.DISK_STATE_ERROR)
     assert [error.code for error in second.failures] == ["disk_failed"]
-    assert not second.daemon.ready
+    assert second.daemon._readiness() is not None
     await second.daemon.stop()
 
 

@@ -43,11 +43,12 @@ async def test_finished_backups_make_room_and_unfinished_ones_keep_no_restore_ou
 
 
 async def test_error_of_a_file_system_does_not_stop_the_expiry_of_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory_steps, "delete_temporary_snapshot", AsyncMock(side_effect=OSError(5, "I/O error")))
+    monkeypatch.setattr(directory_steps, "admin_access", Mock(side_effect=OSError(5, "I/O error")))
     monkeypatch.setattr(directory_steps, "delete_orphaned_snapshots", AsyncMock())
     service = Service()
     service.context.mds.snapshots = Mock(List=AsyncMock(return_value=Mock(snapshots=[])))
-    await service.table.put(Task(id="files", kind="backup", source=BackupHeader(id="", filesystem="fs"), step=ENDED))
+    source = BackupHeader(id="", filesystem="fs")
+    await service.table.put(Task(id="files", kind="backup", source=source, step=ENDED, temporary_snapshot=True))
     await service.table.put(task("volume", "backup", ENDED))
     await TaskRunner(service.context).expire(0)
     assert list(service.table.tasks) == ["files"]

@@ -57,15 +57,15 @@ def test_disk_identity_is_compatible_with_the_previous_build(tmp_path: Path) -> 
 def test_chunk_file_is_compatible_with_the_previous_build(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     path.write_bytes(bytes(chunk_file.FILE_SIZE))
-    written = chunk_file.ChunkFile.create(path, GROUP, 7, 5, 0)
+    written = chunk_file.ChunkFile(path, GROUP, 7, 5, 0)
     written.write(8192, b"d" * 4096)
     written.flush()
     read = old(chunk_file).ChunkFile.open(path, GROUP, 7)
-    assert not read.bad and read.written_blocks == 1 and read.volume == 5
+    assert not read.bad and read.written_mask.bit_count() == 1 and read.volume == 5
     read.write(0, b"e" * 4096)
     read.flush()
     again = chunk_file.ChunkFile.open(path, GROUP, 7)
-    assert not again.bad and again.written_blocks == 2
+    assert not again.bad and again.written_mask.bit_count() == 2
 
 
 def _commit(shared: Any) -> None:

@@ -55,10 +55,9 @@ async def test_volume_with_newer_state_format_is_left_untouched(tmp_path: Path) 
     host = VolumeHost(config, SystemClock())
     try:
         await host.start()
-        assert any("format 9" in problem for problem in host.problems)
         with pytest.raises(NewerVersion, match="Run a newer volume host on this node"):
             await host.attach(7, "/v", 3, Backend.LOOP, read_only=False)
-        with pytest.raises(NewerVersion):
+        with pytest.raises(NewerVersion, match="format 9"):
             await host.detach(7, force=True)
         assert {file: file.read_bytes() for file in files} == files
     finally:

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from curve_storage.block.client.shared_volume import SharedVolume
-from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.volumehost.block import ownership
 from curve_storage.volumehost.service import VolumeHostService
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
@@ -45,8 +45,8 @@ async def pending(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pen
         listen(server, f"unix:{socket}")
         await server.start()
         cleanup.push_async_callback(server.stop, None)
-        client = await cleanup.enter_async_context(connect_volume_host(socket))
-        request = asyncio.create_task(client.call("Acquire", volumehost_pb2.AcquireRequest(volume_id=1), timeout=20))
+        client = volume_host_stub(socket)
+        request = asyncio.create_task(client.Acquire(volumehost_pb2.AcquireRequest(volume_id=1), timeout=20))
         while not (worker._shared._acquiring.locked() or request.done()):
             await process.call("ping", timeout=10)
         yield worker, request

@@ -18,7 +18,7 @@ import pytest
 import uvloop
 
 from curve_storage.units import KiB, MiB
-from curve_storage.wire.channel import Channel, ChannelPool, _Connector, _Link
+from curve_storage.wire.channel import Channel, ChannelPool, _Link
 from curve_storage.wire.connection import SHARED_POOL
 from curve_storage.wire.frame import HEADER, MAGIC, VERSION
 from curve_storage.wire.messages import ChunkMeta, MessageType, unpack_chunk
@@ -215,19 +215,19 @@ def test_client_survives_malformed_replies() -> None:
         fuzzer = Fuzzer(rng, b"t")
         loop = asyncio.get_running_loop()
         for number in range(4_000):
-            connector = _Connector("192.0.2.1:1", None, "fuzz", None, loop)
-            link = _Link(connector, loop)
+            channel = Channel("192.0.2.1:1", None, "fuzz", None, loop)
+            link = _Link(channel, loop)
             link.connection_made(Sink())  # type: ignore[arg-type]
-            connector._link = link
-            calls = [Channel(connector).call(MessageType.CHUNK_READ, META, timeout=1000.0) for _ in range(3)]
+            channel._link = link
+            calls = [channel.call(MessageType.CHUNK_READ, META, timeout=1000.0) for _ in range(3)]
             stream = fuzzer.stream() if number % 2 else encode(17, rng.randbytes(9), flags=1, status=9, request_id=1)
             feed(link, stream, rng)
             link.connection_lost(None)
             assert all(call.done() for call in calls)
             for call in calls:
                 call.exception()
-            assert connector._sweeper is not None
-            connector._sweeper.cancel()
+            assert channel._sweeper is not None
+            channel._sweeper.cancel()
 
     uvloop.run(run())
 

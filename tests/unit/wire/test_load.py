@@ -253,7 +253,7 @@ async def test_one_way_frames_with_large_metadata_and_payloads_are_delivered() -
         await channel.call(MessageType.PING, b"", timeout=30)
         for meta, payload in wanted:
             assert channel.post(MessageType.RAFT_BATCH, bytes(meta), bytes(payload))
-            await until(lambda: not channel._connector._link.paused)  # type: ignore[union-attr]
+            await until(lambda: not channel._link.paused)  # type: ignore[union-attr]
         await channel.call(MessageType.PING, b"", timeout=30)
     assert sizes == wanted
 

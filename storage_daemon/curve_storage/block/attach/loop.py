@@ -12,7 +12,7 @@ import fcntl
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from struct import Struct
@@ -46,11 +46,10 @@ class LoopDevice:
     backing: str
     sequence: int = 0
     sys: Path = Path("/sys")
-    dev: Path = Path("/dev")
 
     @property
     def path(self) -> Path:
-        return self.dev / f"loop{self.number}"
+        return Path(f"/dev/loop{self.number}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +60,7 @@ class BackingFile:
     inode: int
 
 
-def bound_devices(sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> Iterator[LoopDevice]:
+def bound_devices(sys: Path = Path("/sys")) -> Iterator[LoopDevice]:
     """Yield every loop device that currently has a backing file."""
     for block in sorted((sys / "block").glob("loop*")):
         number = int(block.name.removeprefix("loop"))
@@ -71,7 +70,7 @@ def bound_devices(sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> Iterato
         except OSError:
             # The device is not bound.
             continue
-        yield LoopDevice(number, backing, sequence, sys, dev)
+        yield LoopDevice(number, backing, sequence, sys)
 
 
 def _sequence(number: int, sys: Path) -> int:
@@ -81,21 +80,21 @@ def _sequence(number: int, sys: Path) -> int:
         return 0
 
 
-def find_binding(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> LoopDevice | None:
+def find_binding(number: int, sequence: int, sys: Path = Path("/sys")) -> LoopDevice | None:
     """Return /dev/loop`number` if it is still bound as it was when its kernel `diskseq` was `sequence`, else None."""
-    for device in bound_devices(sys, dev):
+    for device in bound_devices(sys):
         if device.number == number and device.sequence == sequence != 0:
             return device
     return None
 
 
-def find_candidates(path: Path, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> list[LoopDevice]:
+def find_candidates(path: Path, sys: Path = Path("/sys")) -> list[LoopDevice]:
     """Return the devices that may be backed by `path`. Use `backing_file` to confirm each one.
 
     Paths are ambiguous: in another mount namespace the same path can be a different file. For a device that was created
     in a namespace that no longer exists, the kernel shows only the path within the file system.
     """
-    return [device for device in bound_devices(sys, dev) if device.backing in (str(path), f"/{path.name}")]
+    return [device for device in bound_devices(sys) if device.backing in (str(path), f"/{path.name}")]
 
 
 def backing_file(device: LoopDevice) -> BackingFile | None:
@@ -133,7 +132,7 @@ def ensure_node(device: LoopDevice) -> None:
         pass
 
 
-def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Path = Path("/dev")) -> LoopDevice:
+def attach(path: Path, *, read_only: bool = False, block_size: int = 0) -> LoopDevice:
     """Bind a free loop device to `path` with direct I/O.
 
     `block_size` is the logical block size in bytes; 0 selects the kernel's default of 512.
@@ -145,7 +144,7 @@ def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Pat
     backing = os.open(path, os.O_CLOEXEC | (os.O_RDONLY if read_only else os.O_RDWR))
     try:
         for _ in range(_MAX_ATTACH_ATTEMPTS):
-            device = _configure(LoopDevice(_free_number(dev), str(path), dev=dev), backing, read_only, block_size)
+            device = _configure(LoopDevice(_free_number(), str(path)), backing, read_only, block_size)
             if device is not None:
                 return device
     finally:
@@ -155,8 +154,8 @@ def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Pat
     )
 
 
-def _free_number(dev: Path) -> int:
-    control = dev / "loop-control"
+def _free_number() -> int:
+    control = Path("/dev/loop-control")
     try:
         fd = os.open(control, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
@@ -213,13 +212,11 @@ def is_bound(device: LoopDevice) -> bool:
     """Return whether the loop device is still bound to the same file, and has not been unbound and reused since."""
     return any(
         bound.number == device.number and bound.sequence == device.sequence and bound.backing == device.backing
-        for bound in bound_devices(device.sys, device.dev)
+        for bound in bound_devices(device.sys)
     )
 
 
-def detach(
-    device: LoopDevice, *, force: bool = False, timeout: float = 2.0, sleep: Callable[[float], None] = time.sleep
-) -> None:
+def detach(device: LoopDevice, *, force: bool = False, timeout: float = 2.0) -> None:
     """Unbind the device, waiting up to `timeout` seconds for it to be closed. Succeed if it is already unbound.
 
     The wait is needed because scanners such as udev open devices briefly. With `force`, a device that stays open is
@@ -234,7 +231,7 @@ def detach(
             return
         if waited >= timeout:
             break
-        sleep(pause)
+        time.sleep(pause)
         waited += pause
     if force:
         _clear(device, os.O_RDONLY)

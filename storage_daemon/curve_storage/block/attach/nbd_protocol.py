@@ -5,7 +5,6 @@ It follows the protocol document of the NetworkBlockDevice project. All numbers 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
 from struct import Struct
@@ -156,11 +155,11 @@ class Negotiation:
     # The handshake flags are NBD_FLAG_FIXED_NEWSTYLE and NBD_FLAG_NO_ZEROES.
     greeting = INIT_MAGIC + OPTION_MAGIC + (0b11).to_bytes(2, "big")
 
-    def __init__(self, exports: Sequence[Export]) -> None:
+    def __init__(self, export: Export) -> None:
         self.transmission: Export | None = None
         self.structured = False
         self.closed = False
-        self._exports = exports
+        self._export = export
         self._flags: int | None = None
 
     def feed(self, data: memoryview) -> tuple[int, bytes]:
@@ -210,11 +209,8 @@ class Negotiation:
             if body:
                 _reply(out, option, OptionReply.ERR_INVALID)
                 return
-            for export in self._exports:
-                name = export.name.encode()
-                _reply(
-                    out, option, OptionReply.SERVER, len(name).to_bytes(4, "big") + name + export.description.encode()
-                )
+            name, description = self._export.name.encode(), self._export.description.encode()
+            _reply(out, option, OptionReply.SERVER, len(name).to_bytes(4, "big") + name + description)
             _reply(out, option, OptionReply.ACK)
         elif option in (Option.INFO, Option.GO):
             self._info(option, body, out)
@@ -250,11 +246,8 @@ class Negotiation:
             self.transmission = export
 
     def _find(self, name: bytes) -> Export | None:
-        """Return the export called `name`. The empty name selects the first export."""
-        for export in self._exports:
-            if not name or export.name.encode() == name:
-                return export
-        return None
+        """Return the export if it is called `name`. The empty name always selects it."""
+        return self._export if name in (b"", self._export.name.encode()) else None
 
 
 def _reply(out: bytearray, option: int, kind: int, body: bytes = b"") -> None:

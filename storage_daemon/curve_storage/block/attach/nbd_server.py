@@ -162,7 +162,7 @@ class _Connection(asyncio.BufferedProtocol):
         self.inflight: dict[object, float] = {}
         self._server = server
         self._device = server.device
-        self._negotiation = nbd.Negotiation([server.export()])
+        self._negotiation = nbd.Negotiation(server.export())
         self._size = 0
         self._read_only = server.device.read_only
         self._receive_buffer = memoryview(bytearray(_RECEIVE_BUFFER_SIZE))

@@ -113,7 +113,6 @@ class ChunkServer:
         TicketService(host, self.service, self.statistics, daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)
-        daemon.serve()
         return host
 
     async def _run(self, host: RaftHost) -> None:

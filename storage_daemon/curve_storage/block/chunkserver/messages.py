@@ -18,7 +18,7 @@ class GroupMeta(msgspec.Struct):
 
 
 class ChunkOfGroup(msgspec.Struct):
-    """The header of a request for the state (CHUNK_INFO) or the checksums (CHUNK_CHECKSUMS) of one chunk."""
+    """The header of a CHUNK_CHECKSUMS request, which asks for the checksums of one chunk."""
 
     group: int
     chunk: int

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from curve_storage.aio.tasks import TaskSet
+from curve_storage.aio.tasks import TaskSet, gather_all
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.holds import HeldResult
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT, is_layer
@@ -27,11 +27,11 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import (
     unannounced_sequence_error,
 )
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
-from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of, to_bitmap
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, TABLE_SIZE, read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, read_view, read_view_into
+from curve_storage.block.chunkserver.integrity.layered_read import locate, read_view, read_view_into
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import (
     ensure_durable,
@@ -135,7 +135,6 @@ class ChunkService:
         server.handle(kind.CHUNK_DELETE, self.delete, scope="volume")
         server.handle(kind.CHUNK_FILL, self.fill, scope=RESTORE)
         server.handle(kind.UNRESTORED, self.unrestored, scope=RESTORE)
-        server.handle(kind.CHUNK_INFO, self.info, scope="any")
         server.handle(kind.CHUNK_CHECKSUMS, self.checksums, scope="any")
         server.handle(kind.CHUNK_FETCH, self.fetch, scope="cluster")
         server.handle(kind.FENCE, self.fence, scope="cluster")
@@ -342,7 +341,7 @@ class ChunkService:
         meta = decode(FillRequest, request.meta)
         if request.identity is not None:
             request.identity.check(RESTORE, meta.volume, write=True)
-        _check_span(meta.offset, meta.length, CHUNK_SIZE)
+        _check_extent(meta.offset, meta.length, CHUNK_SIZE)
         length = len(request.payload)
         if length and length != meta.length:
             raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
@@ -569,36 +568,10 @@ class ChunkService:
             except ChunkNotExist:
                 target[start : start + length] = bytes(length)
 
-        if len(remaining) == 1:
-            # A single read needs no further task, which saves three iterations of the event loop.
-            await fill(*remaining[0])
-        else:
-            results = await asyncio.gather(*[fill(*each) for each in remaining], return_exceptions=True)
-            for result in results:
-                if isinstance(result, BaseException):
-                    raise result
+        await gather_all([fill(*each) for each in remaining])
         # Under load, the replies of this iteration of the event loop share one system call.
         request.reply(b"", target, flush=len(self._tasks) == 1)
         self._statistics.record_read(len(target), perf_counter() - started, count)
-
-    def info(self, request: Request) -> None:
-        """Report whether a chunk exists and how many of its blocks are written. This is a linearizable read."""
-        self.spawn(request, self._info(request, decode(ChunkOfGroup, request.meta)))
-
-    async def _info(self, request: Request, meta: ChunkOfGroup) -> None:
-        copyset = self.leading_copyset(meta.group)
-        await self._host.read_barrier(meta.group)
-        self._check_owner(request, copyset, meta.chunk)
-        stack = copyset.layers.stacks.get(meta.chunk)
-        if stack is not None:
-            places = copyset.layers.locate(meta.chunk, stack.volume, PRESENT, ALL_BLOCKS)
-            sn, blocks = stack.version(PRESENT), allocated_blocks(copyset, places).bit_count()
-            exists = blocks > 0
-        else:
-            chunk = copyset.chunks.get(meta.chunk)
-            sn, blocks = (chunk.sn, chunk.written_blocks) if chunk is not None else (0, 0)
-            exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
-        request.reply(_encode({"exists": exists, "sn": sn, "length": CHUNK_SIZE if exists else 0, "blocks": blocks}))
 
     def checksums(self, request: Request) -> None:
         """Return the local replica's checksum table for a chunk, whether or not it leads, to compare replicas."""
@@ -633,7 +606,7 @@ class ChunkService:
         self.spawn(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
-        _check_span(meta.offset, meta.length, _MAX_READ_LENGTH)
+        _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
         copyset = await ensure_durable(self._group(meta.group), meta)
         where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"
         if copyset.applied < meta.applied:
@@ -760,11 +733,6 @@ def _check_sequence(volume: int, seq: int, low: int) -> None:
 
 
 def _check_extent(offset: int, length: int, max_length: int) -> None:
-    if (offset | length) & _MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
-        _check_span(offset, length, max_length)
-
-
-def _check_span(offset: int, length: int, max_length: int) -> None:
     if offset < 0 or (offset | length) & _MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
         raise InvalidArgument(
             f"invalid offset {offset} or length {length}: both must be multiples of {BLOCK_SIZE} within a chunk of "

@@ -14,15 +14,14 @@ from curve_storage.cli.connect import (
     ConfigOption,
     HostOption,
     OutputOption,
-    VolumeHostClient,
-    connect_mds,
+    call_mds,
+    call_volume_host,
     connect_volume_host,
-    run,
     volume_ref,
 )
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size, styled_state
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
-from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
 
@@ -63,8 +62,8 @@ def register(app: typer.Typer) -> None:
         app.command()(command)
 
 
-async def _node_name(host: VolumeHostClient) -> str:
-    return str((await host.call("Info", volumehost_pb2.InfoRequest())).node)
+async def _node_name(host: volumehost_pb2_grpc.VolumeHostAsyncStub) -> str:
+    return str((await host.Info(volumehost_pb2.InfoRequest())).node)
 
 
 def attach(
@@ -86,47 +85,36 @@ def attach(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Attach a volume to this node as a block device, and print the device path. Safe to repeat."""
+    host = connect_volume_host(host_socket)
 
-    async def work() -> dict[str, Any]:
-        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
-            return await _attach(client, host, volume, read_only=read_only, nbd=nbd, force=force, shared=shared)
+    async def work(client: MdsClient) -> dict[str, Any]:
+        node = await _node_name(host)
+        ref = volume_ref(volume)
+        before = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
+        granted = await client.namespace.AttachVolume(
+            mds_pb2.AttachVolumeRequest(
+                volume=ref, node=node, read_only=read_only, force=force, sharing=_SHARING[shared]
+            ),
+            timeout=ATTACH_TIMEOUT,
+        )
+        request = volumehost_pb2.AttachRequest(
+            volume_id=granted.volume.id,
+            path=granted.volume.path,
+            epoch=granted.epoch,
+            backend=volumehost_pb2.BACKEND_NBD if nbd else volumehost_pb2.BACKEND_LOOP,
+            read_only=read_only,
+            shared=shared is not None,
+        )
+        try:
+            return message_to_dict((await host.Attach(request, timeout=ATTACH_TIMEOUT)).attachment)
+        except CurveError:
+            if node not in attached_nodes(message_to_dict(before)):
+                # The device was not created, so release the volume to let another node attach it immediately.
+                await _release(client, granted.volume.id, node)
+            raise
 
-    data = run(work())
+    data = call_mds(config, work)
     show(data, output, lambda out: out.print(data["device"] or data["nbd_socket"]))
-
-
-async def _attach(
-    client: MdsClient,
-    host: VolumeHostClient,
-    volume: str,
-    *,
-    read_only: bool,
-    nbd: bool,
-    force: bool,
-    shared: Ownership | None,
-) -> dict[str, Any]:
-    node = await _node_name(host)
-    ref = volume_ref(volume)
-    before = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
-    granted = await client.namespace.AttachVolume(
-        mds_pb2.AttachVolumeRequest(volume=ref, node=node, read_only=read_only, force=force, sharing=_SHARING[shared]),
-        timeout=ATTACH_TIMEOUT,
-    )
-    request = volumehost_pb2.AttachRequest(
-        volume_id=granted.volume.id,
-        path=granted.volume.path,
-        epoch=granted.epoch,
-        backend=volumehost_pb2.BACKEND_NBD if nbd else volumehost_pb2.BACKEND_LOOP,
-        read_only=read_only,
-        shared=shared is not None,
-    )
-    try:
-        return message_to_dict((await host.call("Attach", request, timeout=ATTACH_TIMEOUT)).attachment)
-    except CurveError:
-        if node not in attached_nodes(message_to_dict(before)):
-            # The device was not created, so release the volume to let another node attach it immediately.
-            await _release(client, granted.volume.id, node)
-        raise
 
 
 async def _release(client: MdsClient, volume_id: int, node: str) -> None:
@@ -146,13 +134,13 @@ def acquire(volume: VolumeArgument, config: ConfigOption = None, host_socket: Ho
 
     The device must not be mounted on this node. Safe to repeat.
     """
+    host = connect_volume_host(host_socket)
 
-    async def work() -> None:
-        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
-            found = await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))
-            await host.call("Acquire", volumehost_pb2.AcquireRequest(volume_id=found.volume.id), timeout=ATTACH_TIMEOUT)
+    async def work(client: MdsClient) -> None:
+        found = await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))
+        await host.Acquire(volumehost_pb2.AcquireRequest(volume_id=found.volume.id), timeout=ATTACH_TIMEOUT)
 
-    run(work())
+    call_mds(config, work)
     print(f"{volume} acquired")
 
 
@@ -165,16 +153,14 @@ def detach(
     host_socket: HostOption = None,
 ) -> None:
     """Remove a volume's block device from this node, and release the volume so that other nodes can attach it."""
-
-    async def work() -> None:
-        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
-            await _detach(client, host, volume, force=force)
-
-    run(work())
+    host = connect_volume_host(host_socket)
+    call_mds(config, lambda mds: _detach(mds, host, volume, force=force))
     print(f"{volume} detached")
 
 
-async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, force: bool) -> None:
+async def _detach(
+    client: MdsClient, host: volumehost_pb2_grpc.VolumeHostAsyncStub, volume: str, *, force: bool
+) -> None:
     node = await _node_name(host)
     lookup = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
     if lookup.volume.path:
@@ -195,17 +181,17 @@ async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, for
                 else "See `curve volume attachments`",
             )
         volume_id = known.id
-    await host.call("Detach", volumehost_pb2.DetachRequest(volume_id=volume_id, force=force), timeout=DETACH_TIMEOUT)
+    await host.Detach(volumehost_pb2.DetachRequest(volume_id=volume_id, force=force), timeout=DETACH_TIMEOUT)
     await _release(client, volume_id, node)
 
 
-async def _find_attached_id(host: VolumeHostClient, volume: str) -> int | None:
+async def _find_attached_id(host: volumehost_pb2_grpc.VolumeHostAsyncStub, volume: str) -> int | None:
     """Return the ID of a volume if it is attached to this node, or None.
 
     This queries only the volume host, so that a volume which the MDS no longer knows can still be detached.
     """
     ref = volume_ref(volume)
-    for attachment in (await host.call("List", volumehost_pb2.ListRequest())).attachments:
+    for attachment in (await host.List(volumehost_pb2.ListRequest())).attachments:
         if attachment.volume_id == ref.id or (ref.path and attachment.path == ref.path):
             return int(attachment.volume_id)
     return None
@@ -213,15 +199,9 @@ async def _find_attached_id(host: VolumeHostClient, volume: str) -> int | None:
 
 def attachments(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
     """List the volumes attached to this node, with their devices and health."""
-
-    async def work() -> list[dict[str, Any]]:
-        async with connect_volume_host(host_socket) as host:
-            return [
-                message_to_dict(attachment)
-                for attachment in (await host.call("List", volumehost_pb2.ListRequest())).attachments
-            ]
-
-    show_rows(run(work()), COLUMNS, output, empty="No volume is attached to this node.")
+    reply = call_volume_host(host_socket, lambda host: host.List(volumehost_pb2.ListRequest()))
+    rows = [message_to_dict(attachment) for attachment in reply.attachments]
+    show_rows(rows, COLUMNS, output, empty="No volume is attached to this node.")
 
 
 def extend(
@@ -234,10 +214,9 @@ def extend(
     """Increase the size of a volume. If it is attached to this node, its device grows online. Safe to repeat."""
     wanted = parse_size(new_size)
 
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.ExtendVolumeRequest(volume=volume_ref(volume), size=wanted)
-            data = message_to_dict((await client.namespace.ExtendVolume(request)).volume)
+    async def work(client: MdsClient) -> dict[str, Any]:
+        request = mds_pb2.ExtendVolumeRequest(volume=volume_ref(volume), size=wanted)
+        data = message_to_dict((await client.namespace.ExtendVolume(request)).volume)
         if data["size"] > wanted:
             raise FailedPrecondition(
                 f"cannot extend the volume to {format_size(wanted)}: it is already larger, at "
@@ -251,10 +230,10 @@ def extend(
 
     async def _resize_here(data: dict[str, Any]) -> None:
         try:
-            async with connect_volume_host(host_socket) as host:
-                if await _node_name(host) in attached_nodes(data):
-                    request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
-                    await host.call("Resize", request, timeout=DETACH_TIMEOUT)
+            host = connect_volume_host(host_socket)
+            if await _node_name(host) in attached_nodes(data):
+                request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
+                await host.Resize(request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
             nodes = ", ".join(attached_nodes(data))
             print(
@@ -262,7 +241,7 @@ def extend(
                 file=sys.stderr,
             )
 
-    show_volume(run(work()), output)
+    show_volume(call_mds(config, work), output)
 
 
 def upgrade(
@@ -274,22 +253,21 @@ def upgrade(
 ) -> None:
     """Restart the data processes of attached volumes with the installed version, without failing I/O."""
 
-    async def work() -> list[dict[str, Any]]:
-        async with connect_volume_host(host_socket) as host:
-            volume_id = 0
-            if volume is not None:
-                found = await _find_attached_id(host, volume)
-                if found is None:
-                    raise NotFound(
-                        "the volume is not attached to this node", where=volume, todo="See `curve volume attachments`"
-                    )
-                volume_id = found
-            request = volumehost_pb2.UpgradeRequest(volume_id=volume_id)
-            reply = await host.call("Upgrade", request, timeout=UPGRADE_TIMEOUT)
-            return [message_to_dict(attachment) for attachment in reply.upgraded]
+    async def work(host: volumehost_pb2_grpc.VolumeHostAsyncStub) -> list[dict[str, Any]]:
+        volume_id = 0
+        if volume is not None:
+            found = await _find_attached_id(host, volume)
+            if found is None:
+                raise NotFound(
+                    "the volume is not attached to this node", where=volume, todo="See `curve volume attachments`"
+                )
+            volume_id = found
+        request = volumehost_pb2.UpgradeRequest(volume_id=volume_id)
+        reply = await host.Upgrade(request, timeout=UPGRADE_TIMEOUT)
+        return [message_to_dict(attachment) for attachment in reply.upgraded]
 
     first = Column("ID", lambda r: str(r["volume_id"]), right=True)
-    show_upgraded(run(work()), first, output, empty="No volume is attached to this node.")
+    show_upgraded(call_volume_host(host_socket, work), first, output, empty="No volume is attached to this node.")
 
 
 def show_upgraded(rows: list[dict[str, Any]], first: Column, output: Format, *, empty: str) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import typer
 from rich.text import Text
@@ -16,7 +16,7 @@ from rich.text import Text
 from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
 from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.backups import BackupClient, to_exception
@@ -34,6 +34,7 @@ app = typer.Typer(
     help="Back up volumes and shared files to an object store, and restore them in any cluster.", no_args_is_help=True
 )
 
+T = TypeVar("T")
 BackupArgument = Annotated[
     str, typer.Argument(metavar="BACKUP", help="The backup's ID, /VOLUME@NAME or FILESYSTEM/DIRECTORY@NAME.")
 ]
@@ -64,6 +65,11 @@ TASK_COLUMNS = (
 async def connect_service(config: Path | None) -> AsyncIterator[BackupClient]:
     async with connect_mds(config) as mds:
         yield BackupClient(mds, load_client_config(config).tls)
+
+
+def call_service(config: Path | None, call: Callable[[BackupClient], Awaitable[T]]) -> T:
+    """Run `call` with a client for the snapshotclone service, and return its result."""
+    return call_mds(config, lambda mds: call(BackupClient(mds, load_client_config(config).tls)))
 
 
 async def _follow(client: BackupClient, task_id: str, description: str, *, check: bool = True) -> pb.Task:
@@ -205,12 +211,8 @@ def list_backups(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List the backups in the store, including those that other clusters made."""
-
-    async def work() -> list[pb.Backup]:
-        async with connect_service(config) as client:
-            return await client.list_backups(volume_path=volume, labels=parse_labels(label or []))
-
-    backups = run(work())
+    labels = parse_labels(label or [])
+    backups = call_service(config, lambda client: client.list_backups(volume_path=volume, labels=labels))
     if latest:
         for backup in backups:
             if not backup.name:
@@ -223,12 +225,11 @@ def list_backups(
 def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Read a whole backup and name its missing or damaged objects. The exit status is 8 if there are any."""
 
-    async def work() -> pb.Task:
-        async with connect_service(config) as client:
-            task = await client.rpc.Verify(pb.BackupRef(backup=backup))
-            return await _follow(client, task.id, f"Verifying {backup}", check=False)
+    async def work(client: BackupClient) -> pb.Task:
+        task = await client.rpc.Verify(pb.BackupRef(backup=backup))
+        return await _follow(client, task.id, f"Verifying {backup}", check=False)
 
-    task = run(work())
+    task = call_service(config, work)
     if task.state == pb.STATE_DONE:
         _show_result(task, output, f"Backup {task.source} is intact ({size(task.total_bytes)} of data).")
     elif isinstance(error := to_exception(task.error), Corruption):
@@ -273,32 +274,31 @@ def restore(
         encrypted=encrypted,
     )
 
-    async def work() -> None:
-        async with connect_service(config) as client:
-            found = pb.Backup(id=backup)
-            # An instant restore whose backup has vanished can still be told to accept the loss.
-            with suppress(NotFound) if partial else nullcontext():
-                found = await client.rpc.Get(pb.BackupRef(backup=backup))
-            target.owner = found.owner
-            recent = await client.rpc.ListTasks(mds_pb2.Empty())
-            finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}
-            task = await client.rpc.Restore(
-                pb.RestoreRequest(backup=found.id, target=target, partial=partial, instant=instant)
-            )
-            if task.id in finished:
-                raise AlreadyExists("the backup was already restored here", where=path, todo="Choose another path")
-            if instant:
-                text = f"Volume {path} is ready for use. Its data is being restored: curve volume show {path}"
-                return show(message_to_dict(task), output, lambda out: out.print(Text(text)))
-            if wait:
-                task = await _follow(client, task.id, f"Restoring {backup}")
+    async def work(client: BackupClient) -> None:
+        found = pb.Backup(id=backup)
+        # An instant restore whose backup has vanished can still be told to accept the loss.
+        with suppress(NotFound) if partial else nullcontext():
+            found = await client.rpc.Get(pb.BackupRef(backup=backup))
+        target.owner = found.owner
+        recent = await client.rpc.ListTasks(mds_pb2.Empty())
+        finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}
+        task = await client.rpc.Restore(
+            pb.RestoreRequest(backup=found.id, target=target, partial=partial, instant=instant)
+        )
+        if task.id in finished:
+            raise AlreadyExists("the backup was already restored here", where=path, todo="Choose another path")
+        if instant:
+            text = f"Volume {path} is ready for use. Its data is being restored: curve volume show {path}"
+            return show(message_to_dict(task), output, lambda out: out.print(Text(text)))
+        if wait:
+            task = await _follow(client, task.id, f"Restoring {backup}")
         if not task.problems:
             return _show_result(task, output, f"Restored {task.source} as {task.target}.")
         summary = f"Restored {task.source} as {task.target} in part. What is listed above is lost and reads as zeros."
         _show_result(task, output, "\n".join([*_list_problems(task), summary]))
         raise typer.Exit(EXIT_DAMAGED)
 
-    run(work())
+    call_service(config, work)
 
 
 @app.command()
@@ -307,37 +307,26 @@ def delete(
 ) -> None:
     """Delete a backup. Others stay valid, and the data that none of them uses is deleted one to two days later."""
 
-    async def work() -> None:
-        async with connect_service(config) as client:
-            task = await client.rpc.Delete(pb.BackupRef(backup=backup))
-            if wait:
-                task = await _follow(client, task.id, f"Deleting {backup}")
+    async def work(client: BackupClient) -> None:
+        task = await client.rpc.Delete(pb.BackupRef(backup=backup))
+        if wait:
+            task = await _follow(client, task.id, f"Deleting {backup}")
         _show_result(task, output, f"Deleted backup {task.source}.")
 
-    run(work())
+    call_service(config, work)
 
 
 @app.command()
 def tasks(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List running and recent backups, restores and copies, with the reason for any delay or failure."""
-
-    async def work() -> None:
-        async with connect_service(config) as client:
-            reply = await client.rpc.ListTasks(mds_pb2.Empty())
-        _show_list(list(map(message_to_dict, reply.tasks)), TASK_COLUMNS, output, "There are no recent tasks.")
-
-    run(work())
+    reply = call_service(config, lambda client: client.rpc.ListTasks(mds_pb2.Empty()))
+    _show_list(list(map(message_to_dict, reply.tasks)), TASK_COLUMNS, output, "There are no recent tasks.")
 
 
 @app.command()
 def cancel(task: Annotated[str, typer.Argument(help="The task's ID.")], config: ConfigOption = None) -> None:
     """Stop a task. What it has written so far is removed in the background."""
-
-    async def work() -> None:
-        async with connect_service(config) as client:
-            await client.rpc.CancelTask(pb.TaskRef(id=task))
-
-    run(work())
+    call_service(config, lambda client: client.rpc.CancelTask(pb.TaskRef(id=task)))
     print(f"Cancelled task {task}.")
 
 

@@ -13,7 +13,7 @@ import typer
 from curve_storage.cli.commands.backup import copy_volume
 from curve_storage.cli.commands.snapshot import SnapshotArgument
 from curve_storage.cli.commands.volume import EncryptedOption, PathArgument, VolumeArgument, parse_labels, show_volume
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
 from curve_storage.errors import FullCopyRequired
@@ -91,20 +91,19 @@ def clone(
     )
     ref = snapshot_ref(source) if "@" in source else snapshots_pb2.SnapshotRef(volume=volume_ref(source))
 
-    async def work() -> mds_pb2.Volume:
-        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
-            if not pool:
-                try:
-                    reply: mds_pb2.VolumeReply = await client.snapshots.Clone(
-                        snapshots_pb2.CloneRequest(source=ref, target=target)
-                    )
-                except FullCopyRequired as error:
-                    print(f"Making a full copy, because {error.what}.", file=sys.stderr)
-                else:
-                    return reply.volume
-            return await _copy(config, client, ref, target)
+    async def work(client: MdsClient) -> mds_pb2.Volume:
+        if not pool:
+            try:
+                reply: mds_pb2.VolumeReply = await client.snapshots.Clone(
+                    snapshots_pb2.CloneRequest(source=ref, target=target)
+                )
+            except FullCopyRequired as error:
+                print(f"Making a full copy, because {error.what}.", file=sys.stderr)
+            else:
+                return reply.volume
+        return await _copy(config, client, ref, target)
 
-    show_volume(message_to_dict(run(work())), output)
+    show_volume(message_to_dict(call_mds(config, work, _TIMEOUT_SECONDS)), output)
 
 
 def flatten(
@@ -118,12 +117,11 @@ def flatten(
     The clone stays usable. The copying continues if this command is interrupted.
     """
 
-    async def work() -> mds_pb2.Volume:
-        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
-            found: mds_pb2.Volume = (await client.snapshots.Flatten(volume_ref(volume))).volume
-            return found if no_wait else await _wait_until_independent(client, found)
+    async def work(client: MdsClient) -> mds_pb2.Volume:
+        found: mds_pb2.Volume = (await client.snapshots.Flatten(volume_ref(volume))).volume
+        return found if no_wait else await _wait_until_independent(client, found)
 
-    show_volume(message_to_dict(run(work())), output)
+    show_volume(message_to_dict(call_mds(config, work, _TIMEOUT_SECONDS)), output)
 
 
 def rollback(

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from curve_storage.cli.commands.diagnose import MetricsOption, open_collector
-from curve_storage.cli.connect import ConfigOption, run
+from curve_storage.cli.connect import ConfigOption
 from curve_storage.errors import InUse
 
 
@@ -20,7 +20,7 @@ def dashboard(
     config: ConfigOption = None,
 ) -> None:
     """Serve the web dashboard on this machine until interrupted, and print a link that signs you in."""
-    run(_serve(port, actions, metrics, config))
+    asyncio.run(_serve(port, actions, metrics, config))
 
 
 async def _serve(port: int, actions: bool, metrics: list[str] | None, config: Path | None) -> None:

@@ -13,7 +13,7 @@ import msgspec
 import typer
 
 from curve_storage.cli import diagnosis
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
 from curve_storage.client.config import find_config_file, load_client_config
@@ -101,7 +101,7 @@ def _sample(config: Path | None, metrics: Sequence[str] | None, seconds: float =
                 states.append(await collect())
             return states
 
-    return run(work())
+    return asyncio.run(work())
 
 
 def doctor(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -24,7 +25,7 @@ from curve_storage.cli.commands.s3_options import (
     without_empty,
 )
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, connect_volume_host, run
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, call_volume_host
 from curve_storage.cli.lookup import find_mount
 from curve_storage.cli.output import (
     Column,
@@ -106,15 +107,7 @@ def run_on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]])
         finally:
             await cluster.close()
 
-    return run(connected())
-
-
-def _call_volume_host(socket: Path | None, method: str, request: Any) -> Any:
-    async def connected() -> Any:
-        async with connect_volume_host(socket) as host:
-            return await host.call(method, request, timeout=HOST_TIMEOUT)
-
-    return run(connected())
+    return asyncio.run(connected())
 
 
 def _get(config: Path | None, name: str) -> pb.Filesystem:
@@ -316,7 +309,7 @@ def mount(
         ) from error
     request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
     try:
-        mounted = _call_volume_host(host_socket, "MountFilesystem", request)
+        mounted = call_volume_host(host_socket, lambda host: host.MountFilesystem(request), HOST_TIMEOUT)
     except Exception:
         with suppress(OSError):
             for each in missing:
@@ -346,7 +339,7 @@ def umount(
 ) -> None:
     """Unmount a file system, and wait until all written data is stored."""
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
-    _call_volume_host(host_socket, "UnmountFilesystem", request)
+    call_volume_host(host_socket, lambda host: host.UnmountFilesystem(request), HOST_TIMEOUT)
     print(f"{request.path} unmounted")
 
 
@@ -365,9 +358,8 @@ def mounts(
             _plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is not mounted on any node."
         )
         return
-    rows = [
-        _plain_mount(each) for each in _call_volume_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts
-    ]
+    reply = call_volume_host(host_socket, lambda host: host.ListMounts(volumehost_pb2.ListRequest()), HOST_TIMEOUT)
+    rows = [_plain_mount(each) for each in reply.mounts]
     show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
 
 
@@ -441,10 +433,8 @@ def publish(
 @app.command()
 def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
     """Restart the data processes of this node's mounts with the installed version, without failing I/O."""
-    rows = [
-        message_to_dict(each)
-        for each in _call_volume_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded
-    ]
+    reply = call_volume_host(host_socket, lambda host: host.UpgradeMounts(volumehost_pb2.Empty()), HOST_TIMEOUT)
+    rows = [message_to_dict(each) for each in reply.upgraded]
     show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
 
 
@@ -583,7 +573,7 @@ def quota(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Set or show the quota of a file system or of a quota directory. Limits that are not given stay unchanged."""
-    wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), MAX_INT64), files)
+    wanted = SetQuota(None if most is None else min(parse_size(most), MAX_INT64), files)
     if directory is None and snapshot_space_percent is not None:
         raise InvalidArgument("--snapshot-space-percent applies only to a quota directory", todo="Add --directory")
 

@@ -27,11 +27,6 @@ _COLUMNS = (
 )
 
 
-def register(app: typer.Typer) -> None:
-    """Add the command to the `curve fs` group."""
-    app.command("partitions")(show_partitions)
-
-
 def show_partitions(
     name: NameArgument,
     add: Annotated[

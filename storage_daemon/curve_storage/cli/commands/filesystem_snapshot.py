@@ -66,7 +66,7 @@ def _parse_source(path: str | None) -> str | None:
 
 
 def _parse_target(name: str, max_size: str | None, files: int | None) -> restore.Target:
-    max_bytes = None if max_size is None else 0 if max_size == "0" else parse_size(max_size)
+    max_bytes = None if max_size is None else parse_size(max_size)
     return restore.Target(name.strip("/"), max_bytes, files)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import typer
 
 from curve_storage.cli import key_generation
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import load_client_config
@@ -42,7 +43,7 @@ def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) 
 
     Only a key whose state is `unused` can be removed from the keyring.
     """
-    rows, doubts = run(_collect(config))
+    rows, doubts = asyncio.run(_collect(config))
     show_rows(rows, COLUMNS, output, empty="There are no keys and no backups.")
     for doubt in doubts:
         print(f"warning: {doubt}", file=sys.stderr)

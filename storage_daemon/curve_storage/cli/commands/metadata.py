@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import mmap
 import os
 import sys
@@ -21,7 +22,7 @@ from curve_storage.cli.commands.filesystem import (
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
 from curve_storage.cli.commands.volume import parse_labels
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
 from curve_storage.client import metadata_backup
 from curve_storage.client.backups import BackupClient
@@ -32,6 +33,7 @@ from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFou
 from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import metadata_pb2 as pb
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_time, parse_size
 
 if TYPE_CHECKING:
@@ -96,21 +98,20 @@ def backup(
 ) -> None:
     """Save and verify a snapshot of etcd. It contains disk secrets and object store credentials."""
 
-    async def work() -> None:
-        async with connect_mds(config, _TIMEOUT) as client:
-            if not file:
-                service = BackupClient(client, load_client_config(config).tls)
-                state = await service.rpc.BackUpMetadata(mds_pb2.Empty(), timeout=_BACKUP_TIMEOUT)
-                _print_progress(f"{state.store}: the metadata of {format_time(state.metadata_ms)} is backed up")
-                return
-            with backup_file.scratch(file) as scratch:
-                prefix = (await client.metadata.GetState(pb.Empty())).prefix
-                await metadata_backup.fetch(client, scratch)
-                pairs, cluster = _read_records(scratch, prefix, "the snapshot received from etcd")
-                backup_file.write(file, scratch)
-                _print_progress(f"{file}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
+    async def work(client: MdsClient) -> None:
+        if not file:
+            service = BackupClient(client, load_client_config(config).tls)
+            state = await service.rpc.BackUpMetadata(mds_pb2.Empty(), timeout=_BACKUP_TIMEOUT)
+            _print_progress(f"{state.store}: the metadata of {format_time(state.metadata_ms)} is backed up")
+            return
+        with backup_file.scratch(file) as scratch:
+            prefix = (await client.metadata.GetState(pb.Empty())).prefix
+            await metadata_backup.fetch(client, scratch)
+            pairs, cluster = _read_records(scratch, prefix, "the snapshot received from etcd")
+            backup_file.write(file, scratch)
+            _print_progress(f"{file}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
 
-    run(work())
+    call_mds(config, work, _TIMEOUT)
 
 
 @app.command("list")
@@ -140,7 +141,7 @@ def list_backups(
         Column("SIZE", lambda r: size(r["size"]), right=True),
         Column("ERROR", lambda r: r["error"]),
     )
-    show_rows(run(work()), columns, output, empty="no backups")
+    show_rows(asyncio.run(work()), columns, output, empty="no backups")
 
 
 @app.command("restore")
@@ -204,7 +205,7 @@ def restore(
             )
             return await metadata_backup.wait_until_restored(client, _print_progress)
 
-    _show(run(work()), output)
+    _show(asyncio.run(work()), output)
 
 
 def _show(state: pb.State, output: Format) -> None:

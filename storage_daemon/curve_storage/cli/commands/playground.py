@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 import sys
@@ -15,7 +16,7 @@ from rich.console import Console
 from rich.status import Status
 from rich.text import Text
 
-from curve_storage.cli.connect import OutputOption, run
+from curve_storage.cli.connect import OutputOption
 from curve_storage.cli.output import Column, Format, show_rows, size
 from curve_storage.client.config import CONFIG_VARIABLE, PLAYGROUND_VARIABLE, SYSTEM_CONFIG, playground_directory
 from curve_storage.errors import InvalidArgument, NotFound
@@ -101,13 +102,6 @@ def up(
             "Otherwise it uses disk space only for what is written.",
         ),
     ] = False,
-    volumehost: Annotated[
-        bool | None,
-        typer.Option(
-            "--volumehost/--no-volumehost",
-            help="Run a volume host, which is needed to attach volumes. Without root it serves only NBD. Default: on.",
-        ),
-    ] = None,
     files: Annotated[bool, typer.Option("--files", help="Add three metaservers, for shared file systems.")] = False,
     backups: Annotated[
         str | None,
@@ -132,7 +126,6 @@ def up(
         chunkservers=chunkservers,
         disk_size=_parse_disk_size(disk_size) if disk_size is not None else None,
         sparse=not preallocate,
-        volumehost=volumehost,
         files=files,
         snapshotclone=True,
         backup_store=backups,
@@ -140,7 +133,7 @@ def up(
     )
     playground, steps = _playground(directory)
     try:
-        layout = run(playground.up(options, timeout=timeout))
+        layout = asyncio.run(playground.up(options, timeout=timeout))
     finally:
         seconds = steps.stop()
     out = Console(highlight=False, soft_wrap=True)
@@ -235,7 +228,7 @@ def demo(
     Without root, it uses the volume over NBD and skips the file system. Safe to repeat.
     """
     with DemoPrinter() as printer:
-        result = run(run_demo(directory or playground_directory(), printer, timeout=timeout))
+        result = asyncio.run(run_demo(directory or playground_directory(), printer, timeout=timeout))
     print(f"\nNo data was lost. The playground keeps running in {result.layout.directory}.")
     print(f"Dashboard: {result.dashboard_link}")
     if os.geteuid() != 0:
@@ -252,7 +245,7 @@ def down(
     playground, steps = _playground(directory)
     existed = playground.exists
     try:
-        problems = run(playground.down(delete=delete))
+        problems = asyncio.run(playground.down(delete=delete))
     finally:
         steps.stop()
     for problem in problems:

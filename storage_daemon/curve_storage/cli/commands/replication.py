@@ -6,16 +6,15 @@ import asyncio
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Annotated
 
 import typer
 from rich.console import Console
 from rich.text import Text
 
-from curve_storage.cli.commands.backup import connect_service
+from curve_storage.cli.commands.backup import call_service
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, run, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, volume_ref
 from curve_storage.cli.output import Column, Format, format_timestamp, message_to_dict, show, show_rows, size
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.replications import DEFAULT_INTERVAL_SECONDS, role_name
@@ -85,24 +84,21 @@ async def _wait(
 
 
 async def _change_role(
-    config: Path | None, name: str, role: pb.Role.ValueType, timeout: float, *, force: bool
+    client: BackupClient, name: str, role: pb.Role.ValueType, timeout: float, *, force: bool
 ) -> pb.Replication:
     def is_done(now: pb.Replication) -> bool:
         # A primary serves its applications even while it cannot reach the store.
         return now.role == role and (role == pb.ROLE_PRIMARY or now.phase not in (pb.PHASE_DEMOTING, pb.PHASE_FAILING))
 
-    async with connect_service(config) as client:
-        before = await client.replications.Get(pb.ReplicationRef(name=name))
-        if force and role == pb.ROLE_PRIMARY and before.role != role and not before.volumes:
-            raise FailedPrecondition(
-                "cannot promote the replication: this site has no complete point",
-                where=name,
-                todo="Wait for the first copy if `curve replication list` shows progress. Otherwise restore backups",
-            )
-        await client.replications.Apply(
-            pb.ApplyRequest(name=name, role=role, force=before.force_token if force else "")
+    before = await client.replications.Get(pb.ReplicationRef(name=name))
+    if force and role == pb.ROLE_PRIMARY and before.role != role and not before.volumes:
+        raise FailedPrecondition(
+            "cannot promote the replication: this site has no complete point",
+            where=name,
+            todo="Wait for the first copy if `curve replication list` shows progress. Otherwise restore backups",
         )
-        return await _wait(client, name, timeout, is_done)
+    await client.replications.Apply(pb.ApplyRequest(name=name, role=role, force=before.force_token if force else ""))
+    return await _wait(client, name, timeout, is_done)
 
 
 @app.command()
@@ -133,41 +129,35 @@ def create(
         )
     role = pb.ROLE_STANDBY if standby else pb.ROLE_PRIMARY
 
-    async def work() -> pb.Replication:
-        async with connect_service(config) as client:
-            before = pb.Replication(desired_role=role)
-            with suppress(NotFound):
-                before = await client.replications.Get(pb.ReplicationRef(name=name))
-            if before.desired_role != role:
-                raise AlreadyExists(
-                    "cannot create the replication: it exists with the other role",
-                    where=name,
-                    todo="To change the role, use `curve replication promote` or `curve replication demote`",
-                )
-            # A volume keeps its key after a rename or a failover, because a new key would cause a full copy.
-            keys = {text: each.key for each in before.volumes for text in (each.path, str(each.volume_id))}
-            request = pb.ApplyRequest(
-                name=name,
-                role=role,
-                interval_seconds=interval or 0,
-                volumes=[pb.VolumeSpec(key=keys.get(each, each), volume=volume_ref(each)) for each in volumes or ()],
-                standby=pb.StandbySpec(pool=pool, owner=owner),
+    async def work(client: BackupClient) -> pb.Replication:
+        before = pb.Replication(desired_role=role)
+        with suppress(NotFound):
+            before = await client.replications.Get(pb.ReplicationRef(name=name))
+        if before.desired_role != role:
+            raise AlreadyExists(
+                "cannot create the replication: it exists with the other role",
+                where=name,
+                todo="To change the role, use `curve replication promote` or `curve replication demote`",
             )
-            created: pb.Replication = await client.replications.Apply(request)
-            return created
+        # A volume keeps its key after a rename or a failover, because a new key would cause a full copy.
+        keys = {text: each.key for each in before.volumes for text in (each.path, str(each.volume_id))}
+        request = pb.ApplyRequest(
+            name=name,
+            role=role,
+            interval_seconds=interval or 0,
+            volumes=[pb.VolumeSpec(key=keys.get(each, each), volume=volume_ref(each)) for each in volumes or ()],
+            standby=pb.StandbySpec(pool=pool, owner=owner),
+        )
+        created: pb.Replication = await client.replications.Apply(request)
+        return created
 
-    _show(run(work()), output)
+    _show(call_service(config, work), output)
 
 
 @app.command("list")
 def list_replications(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List the replications, each with the newest copy of its volumes (point) that has reached the standby site."""
-
-    async def work() -> list[pb.Replication]:
-        async with connect_service(config) as client:
-            return list((await client.replications.List(mds_pb2.Empty())).replications)
-
-    replications = run(work())
+    replications = call_service(config, lambda client: client.replications.List(mds_pb2.Empty())).replications
     show_rows([message_to_dict(each) for each in replications], COLUMNS, output, empty="There are no replications.")
     for each in replications if output == Format.TABLE else ():
         for note in _list_notes(each):
@@ -186,7 +176,8 @@ def promote(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Make this site the primary of a replication, once the other site is demoted and its last writes have arrived."""
-    _show(run(_change_role(config, name, pb.ROLE_PRIMARY, timeout, force=force)), output)
+    changed = call_service(config, lambda client: _change_role(client, name, pb.ROLE_PRIMARY, timeout, force=force))
+    _show(changed, output)
 
 
 @app.command()
@@ -201,7 +192,8 @@ def demote(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Make this site the standby once no node uses the volumes, and send their last writes to the other site."""
-    _show(run(_change_role(config, name, pb.ROLE_STANDBY, timeout, force=force)), output)
+    changed = call_service(config, lambda client: _change_role(client, name, pb.ROLE_STANDBY, timeout, force=force))
+    _show(changed, output)
 
 
 @app.command()
@@ -211,12 +203,11 @@ def delete(name: NameArgument, timeout: TimeoutOption = _TIMEOUT_SECONDS, config
     The volumes are kept. At a standby site, they have the contents of the last point.
     """
 
-    async def work() -> None:
-        async with connect_service(config) as client:
-            await client.replications.Get(pb.ReplicationRef(name=name))
-            await client.replications.Delete(pb.ReplicationRef(name=name))
-            with suppress(NotFound):
-                await _wait(client, name, timeout, lambda now: now.phase != pb.PHASE_DELETING)
+    async def work(client: BackupClient) -> None:
+        await client.replications.Get(pb.ReplicationRef(name=name))
+        await client.replications.Delete(pb.ReplicationRef(name=name))
+        with suppress(NotFound):
+            await _wait(client, name, timeout, lambda now: now.phase != pb.PHASE_DELETING)
 
-    run(work())
+    call_service(config, work)
     print(f"Deleted replication {name} at this site.")

@@ -8,10 +8,11 @@ import typer
 from rich.console import Console
 
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.lookup import find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, show, table
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
 
 app = typer.Typer(help="Show, enable and disable the schedulers that move replicas and leaders.", no_args_is_help=True)
 
@@ -74,10 +75,9 @@ def rapid_leader(
 ) -> None:
     """Rebalance the Raft leaders over the chunkservers now, without the usual rate limit."""
 
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            pool_id = (await find_pool(client, pool)).id if pool else 0
-            await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool_id))
+    async def work(client: MdsClient) -> None:
+        pool_id = (await find_pool(client, pool)).id if pool else 0
+        await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool_id))
 
-    run(work())
+    call_mds(config, work)
     print("leaders are being rebalanced")

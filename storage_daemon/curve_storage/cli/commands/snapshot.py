@@ -11,12 +11,13 @@ from rich.text import Text
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.volume import parse_labels, short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, InvalidArgument
 from curve_storage.proto import snapshots_pb2 as pb
+from curve_storage.rpc.mds_client import MdsClient
 
 app = typer.Typer(help="Create, list, compare and delete snapshots of block volumes.", no_args_is_help=True)
 
@@ -71,18 +72,17 @@ def create(
         volumes=[ref.volume for ref in refs], name=refs[0].name, labels=parse_labels(label or []), skip_flush=skip_flush
     )
 
-    async def work() -> None:
-        async with connect_mds(config, 30.0) as client:
-            # The MDS would take the request for a retry, and return the old snapshot.
-            if (await client.snapshots.List(pb.ListRequest(volume=refs[0].volume, name=request.name))).snapshots:
-                raise AlreadyExists(
-                    "a snapshot with this name exists, so no new one was taken",
-                    where=snapshots[0],
-                    todo="Choose another name, or delete that snapshot",
-                )
-            _show_list(await client.snapshots.Create(request), output)
+    async def work(client: MdsClient) -> None:
+        # The MDS would take the request for a retry, and return the old snapshot.
+        if (await client.snapshots.List(pb.ListRequest(volume=refs[0].volume, name=request.name))).snapshots:
+            raise AlreadyExists(
+                "a snapshot with this name exists, so no new one was taken",
+                where=snapshots[0],
+                todo="Choose another name, or delete that snapshot",
+            )
+        _show_list(await client.snapshots.Create(request), output)
 
-    run(work())
+    call_mds(config, work, 30.0)
 
 
 @app.command("list")
@@ -122,13 +122,12 @@ def delete(
     """Permanently delete a snapshot. The data that no clone shares is freed in the background."""
     request = pb.DeleteRequest(snapshot=snapshot_ref(snapshot))
 
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            if group:
-                request.group = (await client.snapshots.Get(request.snapshot)).group
-            await client.snapshots.Delete(request)
+    async def work(client: MdsClient) -> None:
+        if group:
+            request.group = (await client.snapshots.Get(request.snapshot)).group
+        await client.snapshots.Delete(request)
 
-    run(work())
+    call_mds(config, work)
     print(f"group {request.group} deleted" if request.group else f"{snapshot} deleted")
 
 

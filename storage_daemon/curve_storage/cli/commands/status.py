@@ -12,7 +12,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, connect_mds
 from curve_storage.cli.output import (
     Column,
     Format,
@@ -57,9 +57,9 @@ def status(
 ) -> None:
     """Show the cluster's health, the reasons for any problems, and its daemons, pools, capacity and I/O rates."""
     if watch:
-        run(_watch(load_client_config(config), timeout))
+        asyncio.run(_watch(load_client_config(config), timeout))
         return
-    data = run(_fetch(load_client_config(config), timeout, wait))
+    data = asyncio.run(_fetch(load_client_config(config), timeout, wait))
     show(data, output, lambda out: print_trimmed(out, render_status(data)))
     if wait and data["health"] != "healthy":
         raise typer.Exit(4)

@@ -10,11 +10,11 @@ from typing import Annotated, Any
 import typer
 
 from curve_storage.cli.commands.status import POOL_COLUMNS
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.lookup import daemon_kind, find_chunkserver, find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, printable, show_rows, size, styled_state
-from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry.claims import CLAIM_LABEL
 
 servers = typer.Typer(help="List the machines on which chunkservers and metaservers run.", no_args_is_help=True)
@@ -112,16 +112,15 @@ def _set_state(
 ) -> str:
     """Change the state of a chunkserver or metaserver, and return its kind and ID for a message."""
 
-    async def work() -> str:
-        async with connect_mds(config) as client:
-            found = await find_chunkserver(client, chunkserver)
-            request = mds_pb2.SetChunkServerStateRequest(
-                chunkserver_id=found.id, admin=admin, require_destination=require_destination
-            )
-            await client.topology.SetChunkServerState(request)
-            return f"{daemon_kind(found)} {found.id}"
+    async def work(client: MdsClient) -> str:
+        found = await find_chunkserver(client, chunkserver)
+        request = mds_pb2.SetChunkServerStateRequest(
+            chunkserver_id=found.id, admin=admin, require_destination=require_destination
+        )
+        await client.topology.SetChunkServerState(request)
+        return f"{daemon_kind(found)} {found.id}"
 
-    return run(work())
+    return call_mds(config, work)
 
 
 ChunkServerArgument = Annotated[
@@ -172,15 +171,15 @@ def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE)
 def create_pool(
     name: Annotated[str, typer.Argument(help="Name of the pool.")],
     replicas: Annotated[
-        int, typer.Option(help="Number of replicas of each chunk. 0 means 3, or 1 in a local pool.")
+        int, typer.Option(min=0, help="Number of replicas of each chunk. 0 means 3, or 1 in a local pool.")
     ] = 0,
     copysets: Annotated[
-        int, typer.Option(help="Fixed number of copysets. With 0, it grows with the number of chunkservers.")
+        int, typer.Option(min=0, help="Fixed number of copysets. With 0, it grows with the number of chunkservers.")
     ] = 0,
     scatter_width: Annotated[
-        int, typer.Option("--scatter-width", help="Minimum number of other disks with which each disk shares copysets.")
+        int, typer.Option(min=0, help="Minimum number of other disks with which each disk shares copysets.")
     ] = 0,
-    zones: Annotated[int, typer.Option(help="Zones that each copyset must span. 0 means one per replica.")] = 0,
+    zones: Annotated[int, typer.Option(min=0, help="Zones that each copyset must span. 0 means one per replica.")] = 0,
     kind: Annotated[
         PoolKind, typer.Option(help="block for volumes, or meta for file system metadata.")
     ] = PoolKind.BLOCK,
@@ -188,12 +187,6 @@ def create_pool(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Create a pool from the online daemons whose configuration has this name in `pool`. Safe to repeat."""
-    if min(replicas, copysets, scatter_width, zones) < 0:
-        raise InvalidArgument(
-            "cannot create the pool: a numeric option is negative",
-            where=name,
-            todo="Use positive numbers, or 0 for a default",
-        )
     request = mds_pb2.CreatePoolRequest(
         name=name,
         replicas=replicas,
@@ -250,17 +243,16 @@ def list_copysets(
 ) -> None:
     """List copysets with their health, leader and members."""
 
-    async def work() -> list[dict[str, Any]]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.ListCopysetsRequest(
-                pool_id=(await find_pool(client, pool)).id if pool else 0,
-                chunkserver_id=(await find_chunkserver(client, chunkserver)).id if chunkserver else 0,
-                only_unhealthy=unhealthy,
-            )
-            return [message_to_dict(one) for one in (await client.topology.ListCopysets(request)).copysets]
+    async def work(client: MdsClient) -> list[dict[str, Any]]:
+        request = mds_pb2.ListCopysetsRequest(
+            pool_id=(await find_pool(client, pool)).id if pool else 0,
+            chunkserver_id=(await find_chunkserver(client, chunkserver)).id if chunkserver else 0,
+            only_unhealthy=unhealthy,
+        )
+        return [message_to_dict(one) for one in (await client.topology.ListCopysets(request)).copysets]
 
     show_rows(
-        run(work()),
+        call_mds(config, work),
         COPYSET_COLUMNS,
         output,
         empty="All copysets are healthy." if unhealthy else "There are no copysets.",

@@ -7,10 +7,11 @@ from typing import Annotated, Any
 import typer
 
 from curve_storage import sector_size
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
 
 app = typer.Typer(help="Create, list, attach, extend, clone, delete and recover block volumes.", no_args_is_help=True)
@@ -173,22 +174,21 @@ def list_(
 ) -> None:
     """List volumes and directories."""
 
-    async def work() -> list[dict[str, Any]]:
-        async with connect_mds(config) as client:
-            if deleted:
-                reply = await client.namespace.ListTrash(mds_pb2.ListTrashRequest())
-                return [message_to_dict(entry) for entry in reply.entries]
-            entries: list[dict[str, Any]] = []
-            after = ""
-            while True:
-                request = mds_pb2.ListDirectoryRequest(path=path, recursive=recursive, limit=1000, start_after=after)
-                reply = await client.namespace.ListDirectory(request)
-                entries += [message_to_dict(entry) for entry in reply.entries]
-                if not reply.more or not reply.entries:
-                    return entries
-                after = reply.entries[-1].path
+    async def work(client: MdsClient) -> list[dict[str, Any]]:
+        if deleted:
+            reply = await client.namespace.ListTrash(mds_pb2.ListTrashRequest())
+            return [message_to_dict(entry) for entry in reply.entries]
+        entries: list[dict[str, Any]] = []
+        after = ""
+        while True:
+            request = mds_pb2.ListDirectoryRequest(path=path, recursive=recursive, limit=1000, start_after=after)
+            reply = await client.namespace.ListDirectory(request)
+            entries += [message_to_dict(entry) for entry in reply.entries]
+            if not reply.more or not reply.entries:
+                return entries
+            after = reply.entries[-1].path
 
-    rows = run(work())
+    rows = call_mds(config, work)
     if deleted:
         show_rows(rows, TRASH_COLUMNS, output, empty="The trash is empty.")
     else:
@@ -259,20 +259,19 @@ def throttle(
     """
     limits = _throttle(iops or 0, bandwidth or "")
 
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            found = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))).volume
-            if iops is None and bandwidth is None:
-                return message_to_dict(found)
-            # The MDS replaces both limits at once.
-            if iops is None:
-                limits.iops = found.throttle.iops
-            if bandwidth is None:
-                limits.bytes_per_second = found.throttle.bytes_per_second
-            request = mds_pb2.UpdateVolumeRequest(volume=mds_pb2.VolumeRef(id=found.id), throttle=limits)
-            return message_to_dict((await client.namespace.UpdateVolume(request)).volume)
+    async def work(client: MdsClient) -> dict[str, Any]:
+        found = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))).volume
+        if iops is None and bandwidth is None:
+            return message_to_dict(found)
+        # The MDS replaces both limits at once.
+        if iops is None:
+            limits.iops = found.throttle.iops
+        if bandwidth is None:
+            limits.bytes_per_second = found.throttle.bytes_per_second
+        request = mds_pb2.UpdateVolumeRequest(volume=mds_pb2.VolumeRef(id=found.id), throttle=limits)
+        return message_to_dict((await client.namespace.UpdateVolume(request)).volume)
 
-    show_volume(run(work()), output)
+    show_volume(call_mds(config, work), output)
 
 
 @app.command()

@@ -131,10 +131,6 @@ class Ready:
         self.membership: Membership | None = None
         self.snapshots: list[SnapshotRequest] = _EMPTY
 
-    @property
-    def must_persist(self) -> bool:
-        return bool(self.entries) or self.hard_state is not None
-
 
 class Storage(Protocol):
     """The durable log of one group, from which the core reads entries that are no longer in memory."""

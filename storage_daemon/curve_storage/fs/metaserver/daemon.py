@@ -58,7 +58,6 @@ class MetaServer:
         service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
         service.register(daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.take_inventory).register()
-        daemon.serve()
         await daemon.replay(self.copysets)
         service.loading = False
         daemon.publish(DeletionBacklogCollector(host, self.copysets.by_group))

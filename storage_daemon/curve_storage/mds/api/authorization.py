@@ -50,7 +50,6 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
     **_rules("mds.v1.Schedule", _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Schedule", _ADMIN_ONLY, "SetScheduler RapidLeader"),
-    **_rules("mds.v1.Admin", _DAEMONS | _VIEWERS, "GetLeader"),
     **_rules("mds.v1.Admin", _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Admin", _ADMIN_ONLY, "RaiseFeatureLevel ListKeys ListNodes FenceNode ListBrokenVolumes"),
     **_rules("mds.v1.Admin", _NODES, "ReportBrokenVolumes"),

@@ -208,11 +208,7 @@ class ScheduleService(Service, rpc.ScheduleServicer):
 
 
 class AdminService(Service, rpc.AdminServicer):
-    """Implements the `Admin` service of mds.proto: leader, health, node fencing and feature level."""
-
-    async def GetLeader(self, request: pb.Empty, context: Context[Any, Any]) -> pb.LeaderReply:
-        name, address = self._leadership.leader()
-        return pb.LeaderReply(name=name, address=address)
+    """Implements the `Admin` service of mds.proto: health, node fencing and feature level."""
 
     async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.StatusReply:
         term = self._leadership.term()

@@ -223,7 +223,6 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             epoch=opened.session.epoch,
             generation=opened.session.generation,
             token=opened.token,
-            token_expires_ms=opened.token_expires_ms,
             data_key=opened.data_key,
         )
 
@@ -235,9 +234,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         opened = await term.run(term.attachments.refresh(request.volume_id, request.session, calling_node()))
         term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
         return pb.RefreshSessionReply(
-            volume=convert.volume(term.context, term.sessions, opened.entry),
-            token=opened.token,
-            token_expires_ms=opened.token_expires_ms,
+            volume=convert.volume(term.context, term.sessions, opened.entry), token=opened.token
         )
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:

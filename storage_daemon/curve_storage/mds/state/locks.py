@@ -3,48 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Hashable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from weakref import WeakValueDictionary
 
 
 class KeyedLocks:
-    """A set of locks by integer key. A lock object exists only while it is held or awaited."""
+    """A set of locks by integer key. Locks that are neither held nor awaited are garbage collected."""
 
     def __init__(self) -> None:
-        self._locks: dict[Hashable, tuple[asyncio.Lock, int]] = {}
+        self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 
     @asynccontextmanager
     async def hold(self, *keys: int) -> AsyncIterator[None]:
         """Hold the locks of all given keys, acquiring them in ascending order to prevent deadlocks."""
-        taken: list[int] = []
-        try:
+        async with AsyncExitStack() as held:
             for key in sorted(set(keys)):
-                await self._acquire(key)
-                taken.append(key)
+                await held.enter_async_context(self._locks.setdefault(key, asyncio.Lock()))
             yield
-        finally:
-            for key in reversed(taken):
-                self._release(key)
-
-    async def _acquire(self, key: int) -> None:
-        lock, users = self._locks.get(key, (asyncio.Lock(), 0))
-        self._locks[key] = (lock, users + 1)
-        try:
-            await lock.acquire()
-        except BaseException:
-            self._drop_reference(key)
-            raise
-
-    def _release(self, key: int) -> None:
-        self._locks[key][0].release()
-        self._drop_reference(key)
-
-    def _drop_reference(self, key: int) -> None:
-        lock, users = self._locks[key]
-        if users == 1:
-            del self._locks[key]
-        else:
-            self._locks[key] = (lock, users - 1)
-
-    def __len__(self) -> int:
-        return len(self._locks)

@@ -11,6 +11,7 @@ import asyncio
 from typing import Final
 
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import OnlineState
 
@@ -18,15 +19,11 @@ INTERVAL: Final = 5.0
 """Seconds between checks for isolated leaders."""
 
 
-async def replace_isolated_leaders(context: MdsContext) -> None:
+async def replace_isolated_leaders(context: MdsContext, caller: CopysetCaller) -> None:
     """Request a leader transfer in each copyset that may be led by an offline chunkserver."""
-    if context.fencer is not None:
-        await asyncio.gather(
-            *(
-                context.fencer.request_leader_transfer(key, successors)
-                for key, successors in _find_successors(context).items()
-            )
-        )
+    await asyncio.gather(
+        *(caller.request_leader_transfer(key, successors) for key, successors in _find_successors(context).items())
+    )
 
 
 def _find_successors(context: MdsContext) -> dict[CopysetKey, list[int]]:

@@ -21,8 +21,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from curve_storage import standby
-from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
+from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
@@ -55,7 +56,6 @@ class OpenedVolume:
     entry: EntryRecord
     session: SessionRecord
     token: bytes
-    token_expires_ms: int
     data_key: bytes = field(default=b"", repr=False)
 
 
@@ -102,8 +102,9 @@ def _require_node_name(node: str, path: str) -> None:
 class Attachments:
     """Attaches volumes to nodes, opens sessions on them and fences previous writers."""
 
-    def __init__(self, context: MdsContext, namespace: Namespace, sessions: Sessions) -> None:
+    def __init__(self, context: MdsContext, caller: CopysetCaller, namespace: Namespace, sessions: Sessions) -> None:
         self._context = context
+        self._caller = caller
         self._namespace = namespace
         self._sessions = sessions
 
@@ -264,11 +265,9 @@ class Attachments:
             return entry
         copysets = sorted(self._context.tables.segments_of(entry.id).copysets())
         if copysets:
-            if self._context.fencer is None:
-                raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
             limit = min(timeout, self._context.config.fence_timeout)
             try:
-                await self._context.fencer.fence(entry.id, entry.epoch, copysets, limit)
+                await self._caller.fence(entry.id, entry.epoch, copysets, limit)
             except Fenced as error:
                 raise FailedPrecondition(
                     f"cannot fence the volume at epoch {entry.epoch}: chunkservers know a newer writer than the "
@@ -417,4 +416,4 @@ class Attachments:
         token = self._context.signer.sign(
             volume_scope(entry.id), epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
         )
-        return OpenedVolume(entry, session, token, int(expires * 1000), data_key)
+        return OpenedVolume(entry, session, token, data_key)

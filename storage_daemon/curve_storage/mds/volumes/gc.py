@@ -16,6 +16,7 @@ from curve_storage.aio.pacing import Turnstile, batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
@@ -37,9 +38,10 @@ SEGMENT_LIMIT_INTERVAL = 30.0
 class VolumeGarbageCollector:
     """Purges the trash and removes the volumes that are marked for removal."""
 
-    def __init__(self, context: MdsContext, namespace: Namespace, facts: FactRecorder) -> None:
+    def __init__(self, context: MdsContext, caller: CopysetCaller, namespace: Namespace, facts: FactRecorder) -> None:
         self._facts = facts
         self._context = context
+        self._caller = caller
         self._namespace = namespace
         self._turnstile = Turnstile()
         # The error that blocks each pending removal, by volume ID.
@@ -148,14 +150,10 @@ class VolumeGarbageCollector:
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 
     async def _delete_chunks(self, volume: int, owners: Iterable[SegmentRecord | FreedSegmentRecord]) -> None:
-        fencer = self._context.fencer
-        if fencer is None:
-            return
-
         async def delete_from(key: CopysetKey, chunks: array[int]) -> None:
             for start in range(0, len(chunks), CHUNKS_PER_CALL):
                 await self._turnstile.wait()
-                await fencer.delete(volume, key, chunks[start : start + CHUNKS_PER_CALL].tolist(), CALL_TIMEOUT)
+                await self._caller.delete(volume, key, chunks[start : start + CHUNKS_PER_CALL].tolist(), CALL_TIMEOUT)
 
         by_copyset = await chunks_by_copyset(owners)
         await gather_all([delete_from(key, chunks) for key, chunks in sorted(by_copyset.items())])

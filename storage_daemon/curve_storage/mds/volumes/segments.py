@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
@@ -34,6 +35,7 @@ class Segments:
     def __init__(
         self,
         context: MdsContext,
+        caller: CopysetCaller,
         namespace: Namespace,
         sessions: Sessions,
         attachments: Attachments,
@@ -45,6 +47,7 @@ class Segments:
         self._facts = facts
         self._allocations = allocations
         self._context = context
+        self._caller = caller
         self._namespace = namespace
         self._sessions = sessions
         self._attachments = attachments
@@ -147,11 +150,7 @@ class Segments:
         known = self._context.tables.segments_of(entry.id).copysets()
         new = [key for key in copysets if key not in known]
         if new:
-            if self._context.fencer is None:
-                raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
-            await self._context.fencer.fence(
-                entry.id, entry.epoch, new, min(timeout, self._context.config.fence_timeout)
-            )
+            await self._caller.fence(entry.id, entry.epoch, new, min(timeout, self._context.config.fence_timeout))
 
     def choose(self, entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
         """Return the volume's pool, and choose the copyset of each chunk of a new segment.

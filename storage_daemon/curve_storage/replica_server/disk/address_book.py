@@ -21,11 +21,11 @@ log = logs.get("addresses")
 class AddressBook:
     """Maps member IDs to addresses. Implements `consensus.api.AddressResolver`."""
 
-    def __init__(self, path: Path | None = None) -> None:
-        """Load the addresses stored at `path`. If `path` is None, they are kept only in memory."""
+    def __init__(self, path: Path) -> None:
+        """Load the addresses stored at `path`."""
         self._path = path
         self._known: dict[int, str] = {}
-        if path is not None and path.exists():
+        if path.exists():
             try:
                 self._known = {
                     int(member_id): str(address)
@@ -54,8 +54,7 @@ class AddressBook:
         if known == self._known:
             return
         self._known = known
-        if self._path is not None:
-            try:
-                write_atomic(self._path, mirrored_file.encode({str(member_id): at for member_id, at in known.items()}))
-            except OSError as error:
-                log.warning("failed to store the peer addresses; they are kept in memory only", error=str(error))
+        try:
+            write_atomic(self._path, mirrored_file.encode({str(member_id): at for member_id, at in known.items()}))
+        except OSError as error:
+            log.warning("failed to store the peer addresses; they are kept in memory only", error=str(error))

@@ -269,7 +269,10 @@ class ReplicationManager:
                 continue
             is_late = runner.idle_intervals > _LATE_INTERVALS
             is_short = disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL)
-            if disk.is_volume_at_risk or (is_short and await self._takes_space(volume_id)):
+            # Deleting snapshots that hold no space would cost a full copy for nothing.
+            if disk.is_volume_at_risk or (
+                is_short and await supervisor.takes_space(self._context, volume_id, is_full=True)
+            ):
                 was_short = runner.is_short_of_space
                 runner.report_shortage(
                     f"the primary has deleted its points to protect its applications, because chunkserver {disk.id} "
@@ -281,14 +284,6 @@ class ReplicationManager:
                         if self._runners.get(runner.local.name) is runner:
                             await self._stop(runner.local.name)
                             self._start(runner)
-
-    async def _takes_space(self, volume_id: int) -> bool:
-        """Return whether a volume's snapshots may hold space. Deleting others would cost a full copy for nothing."""
-        try:
-            volume = await self._context.get_volume(mds_pb2.VolumeRef(id=volume_id))
-        except NotFound:
-            return False
-        return bool(volume.open_sessions or volume.space.held)
 
 
 def _not_found(name: str) -> NotFound:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
 from curve_storage.client.replications import phase_name, role_name
@@ -36,14 +35,6 @@ class ReplicationMetrics(ScrapeCollector):
 
     def __init__(self, list_replications: Callable[[], Iterable[pb.Replication]]) -> None:
         self._list_replications = list_replications
-
-    async def run(self) -> None:
-        """Export the metrics until cancelled."""
-        metrics.registry().register(self)
-        try:
-            await asyncio.Event().wait()
-        finally:
-            metrics.registry().unregister(self)
 
     def samples(self) -> Iterator[Sample]:
         for each in self._list_replications():

@@ -57,17 +57,13 @@ async def _detach_devices(entry: Mount, *, force: bool) -> None:
             await asyncio.wait_for(asyncio.to_thread(loop.detach, device, force=force, timeout=0.5), _CALL_TIMEOUT)
 
 
-async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> list[str]:
+async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> None:
     """Remove the mounts, loop devices and keeper entries of all volumes that are not in `owned`.
 
     A mount that no process serves is removed even if it is in use, because it will never be served again. A loop device
     is detached only if its backing file is on one of our mounts, since another mount namespace may have a file with the
     same path.
-
-    Returns:
-        A message for each orphan that could not be removed.
     """
-    problems: list[str] = []
     busy: set[int] = set()
     volumes = context.config.volumes
     for entry in mounts():
@@ -88,7 +84,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> l
             )
         except (CurveError, OSError, TimeoutError) as error:
             busy.add(volume_id)
-            problems.append(f"volume {volume_id} is not attached, but its orphaned device cannot be removed: {error}")
+            _log.error(f"volume {volume_id} is not attached, but its orphaned device cannot be removed: {error}")
     for name in await context.keeper.names():
         number = name.removeprefix("volume-")
         if not number.isdecimal() or name != keeper_key(int(number)):
@@ -99,6 +95,3 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> l
     for volume_id in context.store.volume_ids():
         if volume_id not in owned and volume_id not in busy:
             context.store.remove(volume_id)
-    for problem in problems:
-        _log.error(problem)
-    return problems

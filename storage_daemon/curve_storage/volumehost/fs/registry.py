@@ -49,9 +49,8 @@ class MountRegistry:
         self._releases = TaskSet()
         self._trimming: asyncio.Task[None] | None = None
 
-    async def start(self) -> list[str]:
-        """Resume all mounts of the previous volume host, and return a message for each one that failed."""
-        problems = []
+    async def start(self) -> None:
+        """Resume all mounts of the previous volume host, and log each one that fails."""
         self._trimming = asyncio.create_task(
             RetainedCacheCollector(self._config.caches, self._config.file_cache).run(self._clock)
         )
@@ -67,7 +66,6 @@ class MountRegistry:
                 async with mount.lock:
                     await mount.resume()
             except (CurveError, OSError) as error:
-                problems.append(f"mount {directory.name}: {error}")
                 _log.error(
                     "failed to resume a mount after a restart of the volume host",
                     folder=str(directory),
@@ -75,7 +73,6 @@ class MountRegistry:
                 )
         if self.by_id:
             self.spare.start()
-        return problems
 
     async def stop(self) -> None:
         """Stop supervising the mounts. Their data processes continue to serve I/O."""

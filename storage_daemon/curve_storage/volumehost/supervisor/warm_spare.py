@@ -146,11 +146,7 @@ class WarmSpare:
         self._closed = True
         if self._refill is not None:
             self._refill.cancel()
-        if self._socket is not None:
-            self._socket.close()
-        if self._child is not None:
-            self._child.kill()
-            self._child.wait()
+        self._discard()
 
 
 def await_arguments(descriptor: int) -> list[str] | None:

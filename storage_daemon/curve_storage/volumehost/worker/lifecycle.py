@@ -299,23 +299,21 @@ class Worker(ABC):
             self._save_requests(self._session)
         self._finished.set()
 
-    async def _stop(self) -> int:
-        """Stop serving, and return the number of unfinished requests that are left to the successor."""
+    async def _stop(self) -> None:
+        """Stop serving, and leave the unfinished requests to the successor."""
         if self._stage is WorkerStage.STOPPING:
             # The caller may start a successor next, which must find the saved requests.
             await self._finished.wait()
-            return 0
+            return
         self._stage = WorkerStage.STOPPING
-        left = 0
         if self._session is not None:
             self._session.stop_reading()
-            left = await self._session.drain(DRAIN_TIMEOUT)
+            await self._session.drain(DRAIN_TIMEOUT)
             await self._on_drained()
             self._save_requests(self._session)
             self._session.abandon()
         await self._on_stopped()
         asyncio.get_running_loop().call_soon(self._finished.set)
-        return left
 
     async def _handle(self, message: dict[str, Any]) -> Reply:
         """Execute a control request from the volume host.
@@ -349,7 +347,8 @@ class Worker(ABC):
                 session.withhold_errors = False
             return {"withheld": session.withheld}, []
         if operation == "stop":
-            return {"left": await self._stop()}, []
+            await self._stop()
+            return {}, []
         if operation == "go":
             if self._stage is not WorkerStage.STANDBY:
                 raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")

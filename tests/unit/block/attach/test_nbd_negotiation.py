@@ -39,7 +39,7 @@ def replies(data: bytes) -> list[tuple[int, int, bytes]]:
 
 
 def negotiation() -> nbd.Negotiation:
-    machine = nbd.Negotiation([EXPORT])
+    machine = nbd.Negotiation(EXPORT)
     assert machine.feed(memoryview(FLAGS)) == (4, b"")
     return machine
 
@@ -64,7 +64,7 @@ def test_negotiation_does_not_consume_bytes_after_go() -> None:
 
 
 def test_legacy_export_name_option_selects_export() -> None:
-    machine = nbd.Negotiation([EXPORT])
+    machine = nbd.Negotiation(EXPORT)
     machine.feed(memoryview((1).to_bytes(4, "big")))  # without NO_ZEROES
     _, out = machine.feed(memoryview(option(nbd.Option.EXPORT_NAME, b"demo")))
     assert out == EXPORT.size.to_bytes(8, "big") + EXPORT.flags.to_bytes(2, "big") + bytes(124)
@@ -111,8 +111,8 @@ def test_garbage_input_is_rejected_or_buffered_without_crash(data: bytes, step: 
 @given(st.integers(1, 60))
 def test_fragmented_input_produces_same_reply(step: int) -> None:
     request = FLAGS + option(nbd.Option.LIST) + option(nbd.Option.GO, info(b"demo", nbd.Info.BLOCK_SIZE))
-    whole = nbd.Negotiation([EXPORT]).feed(memoryview(request))[1]
-    machine, pending, out = nbd.Negotiation([EXPORT]), b"", b""
+    whole = nbd.Negotiation(EXPORT).feed(memoryview(request))[1]
+    machine, pending, out = nbd.Negotiation(EXPORT), b"", b""
     for at in range(0, len(request), step):
         pending += request[at : at + step]
         used, answer = machine.feed(memoryview(pending))

@@ -11,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity import verified_read
-from curve_storage.block.chunkserver.integrity.repair import FetchRequest, block_runs, verify_reply
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, verify_reply
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
@@ -255,7 +256,7 @@ async def test_read_of_unwritten_chunk_raises_chunk_not_exist(group: Group) -> N
 
 @given(st.lists(st.integers(0, 4095), max_size=400))
 def test_runs_cover_exactly_the_blocks(blocks: list[int]) -> None:
-    found = block_runs(blocks)
+    found = block_runs(blocks, 256)
     assert [first + n for first, count in found for n in range(count)] == sorted(set(blocks))
     assert all(0 < count <= 256 for _, count in found)
 

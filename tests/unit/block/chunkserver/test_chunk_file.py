@@ -27,7 +27,7 @@ def fresh(path: Path, old: bytes = b"") -> ChunkFile:
     if old:
         os.pwrite(descriptor, old, DATA_START)
     os.close(descriptor)
-    return ChunkFile.create(path, 1, 2, 3, 0)
+    return ChunkFile(path, 1, 2, 3, 0)
 
 
 def content(chunk: ChunkFile, offset: int, length: int) -> tuple[bytes, list[int]]:
@@ -52,7 +52,7 @@ def test_reopened_file_reads_the_same(tmp_path: Path) -> None:
     chunk.sn = 9
     chunk.flush()
     again = ChunkFile.open(path, 1, 2)
-    assert (again.volume, again.sn, again.bad, again.written_blocks) == (3, 9, set(), 4)
+    assert (again.volume, again.sn, again.bad, again.written_mask.bit_count()) == (3, 9, set(), 4)
     data, bad = content(again, 0, 9 * BLOCK_SIZE)
     assert bad == []
     assert data == block(1) + ZEROS * 4 + block(2) + ZEROS + block(4) + ZEROS
@@ -117,7 +117,7 @@ def test_random_writes_and_discards_match_model(tmp_path_factory: pytest.TempPat
     chunk.flush()
     again = ChunkFile.open(path, 1, 2)
     assert content(again, 0, 110 * BLOCK_SIZE) == (expected, [])
-    assert again.written_blocks == len(model)
+    assert again.written_mask.bit_count() == len(model)
     assert sum(count for _, count in again.written_runs(7)) == len(model)
     assert all(count <= 7 for _, count in again.written_runs(7))
 
@@ -212,7 +212,7 @@ def test_corruption_in_free_pool_file_does_not_affect_new_chunk(tmp_path: Path) 
     fresh(path)
     for flipped in (3, 100, HEADER_SIZE + 9, DATA_START - 1, DATA_START + 5 * BLOCK_SIZE):
         spoil(path, flipped, b"\x10")
-    chunk = ChunkFile.create(path, 1, 2, 3, 0)
+    chunk = ChunkFile(path, 1, 2, 3, 0)
     chunk.write(0, block(7))
     chunk.flush()
     for found in (chunk, ChunkFile.open(path, 1, 2)):

@@ -24,9 +24,9 @@ def test_configuration(tmp_path: Path) -> None:
             {"data": "/disk", "mds": ["a:6700"], "chunk_files": {"size": "75%"}, "log": {"segment_size": "9Mi"}}
         )
     )
-    config = load(ChunkServerConfig, path, {"CURVE_LISTEN": "127.0.0.1:1", "CURVE_CHUNK_FILES__FIRST_BATCH": "3"})
+    config = load(ChunkServerConfig, path, {"CURVE_LISTEN": "127.0.0.1:1"})
     assert config.chunk_files.size == "75%"
-    assert (config.log.segment_size, config.listen, config.chunk_files.first_batch) == (9 * MiB, "127.0.0.1:1", 3)
+    assert (config.log.segment_size, config.listen) == (9 * MiB, "127.0.0.1:1")
     for wrong in (
         {"data": "/disk", "mds": []},
         {"data": "/disk", "mds": ["a:1"], "colour": "blue"},

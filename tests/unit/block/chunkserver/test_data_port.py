@@ -61,8 +61,6 @@ async def test_write_read_discard_delete(node: Node) -> None:
     assert await read(node, channel, 1, 0, 3 * BLOCK_SIZE) == block(1) + bytes(BLOCK_SIZE) + block(3)
     with pytest.raises(ChunkNotExist):
         await read(node, channel, 2, 0, BLOCK_SIZE)
-    reply = await channel.call(MessageType.CHUNK_INFO, packed(group=node.parts.GROUP, chunk=1), timeout=30)
-    assert msgspec.msgpack.decode(reply.meta) == {"exists": True, "sn": 0, "length": CHUNK_SIZE, "blocks": 256}
     table = await call(channel, MessageType.CHUNK_CHECKSUMS, packed(group=node.parts.GROUP, chunk=1))
     assert len(table) == 16384
     assert table[4:8] == bytes(4) != table[0:4]

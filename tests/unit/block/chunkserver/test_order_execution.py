@@ -52,7 +52,7 @@ class HeartbeatHarness:
         self.disk = parts.Disk(tmp_path / "data")
         self.host = parts.FakeHost(3)
         self.copysets = self.disk.copysets
-        self.book = AddressBook()
+        self.book = AddressBook(tmp_path / "addresses.json")
         self.server = create_server()
         mds_pb2_grpc.add_HeartbeatServicer_to_server(self.mds, self.server)
         self.client = MdsClient([f"127.0.0.1:{listen(self.server, '127.0.0.1:0')}"])

@@ -25,7 +25,7 @@ def test_payload_is_readable_once_its_checksums_are_set(
     path = tmp_path / "chunk"
     path.touch()
     os.truncate(path, FILE_SIZE)
-    chunk = ChunkFile.create(path, 1, 2, 3, 0)
+    chunk = ChunkFile(path, 1, 2, 3, 0)
     # The page cache must not keep these zeros.
     assert chunk.read_blocking(BLOCK_SIZE, LENGTH) == bytes(LENGTH)
     data = memoryview(mmap.mmap(-1, LENGTH + 1))[case == "unaligned buffer" :][:LENGTH]

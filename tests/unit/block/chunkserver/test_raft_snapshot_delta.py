@@ -281,7 +281,7 @@ def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
     incoming.mkdir()
     received = incoming / chunk_file_name(1)
     target.disk.pool.take(received)
-    other = ChunkFile.create(received, parts.GROUP, 1, 5, 0)
+    other = ChunkFile(received, parts.GROUP, 1, 5, 0)
     other.write(0, block(2))
     other.flush()
 

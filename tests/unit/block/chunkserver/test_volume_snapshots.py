@@ -344,7 +344,6 @@ async def test_tokens_reach_only_their_own_volume_or_snapshot(port: Port) -> Non
             read(node, volume, chunk, 0, BLOCK_SIZE, epoch=9),
             read(node, snapshot, chunk, 0, BLOCK_SIZE, sn=11),
             write(node, volume, chunk, 0, block(1), sn=21, epoch=9),
-            call(volume, MessageType.CHUNK_INFO, packed(group=node.parts.GROUP, chunk=chunk)),
             call(volume, MessageType.CHUNK_CHECKSUMS, packed(group=node.parts.GROUP, chunk=chunk)),
         ]
     results = await asyncio.gather(*attempts, return_exceptions=True)

@@ -324,7 +324,7 @@ class ChunkDirectory:
             if error.errno in NO_SPACE:
                 return None
             raise disk_failed(error, path) from error
-        chunk_file = ChunkFile.create(path, self.group, chunk, self._owners.get(chunk, volume), sn)
+        chunk_file = ChunkFile(path, self.group, chunk, self._owners.get(chunk, volume), sn)
         if chunk in self.missing_chunks:
             self.missing_chunks.discard(chunk)
             chunk_file.mark_all_bad()

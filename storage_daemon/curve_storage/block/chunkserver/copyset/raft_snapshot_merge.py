@@ -12,6 +12,7 @@ from collections.abc import Callable
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
@@ -59,14 +60,9 @@ class ChunkMerger:
 
     def _missing(self) -> list[tuple[int, int]]:
         """Return the (first block, count) runs of data that the incremental snapshot omitted as unchanged."""
-        table, runs = memoryview(self._head)[HEADER_SIZE:].cast("I"), list[tuple[int, int]]()
-        for block in range(BLOCKS):
-            if table[block] and not self._received >> block & 1:
-                if runs and sum(runs[-1]) == block and runs[-1][1] < _MAX_RUN_BLOCKS:
-                    runs[-1] = (runs[-1][0], runs[-1][1] + 1)
-                else:
-                    runs.append((block, 1))
-        return runs
+        table = memoryview(self._head)[HEADER_SIZE:].cast("I")
+        omitted = [block for block in range(BLOCKS) if table[block] and not self._received >> block & 1]
+        return block_runs(omitted, _MAX_RUN_BLOCKS)
 
     async def fill(self) -> None:
         """Copy the blocks that the snapshot omitted as unchanged from the chunk's old file into its new one.

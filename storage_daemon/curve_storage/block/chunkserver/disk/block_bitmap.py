@@ -6,7 +6,7 @@ every checkpoint writes them. A *mask* is the same bitmap as an integer, in whic
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from typing import Final
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
@@ -27,6 +27,17 @@ def pack(blocks: Set[int]) -> bytes:
 
 def unpack(bitmap: bytes) -> set[int]:
     return {block for block in range(8 * len(bitmap)) if bitmap[block >> 3] >> (block & 7) & 1}
+
+
+def block_runs(blocks: Iterable[int], max_blocks: int) -> list[tuple[int, int]]:
+    """Group block numbers into (first block, count) runs of at most `max_blocks`."""
+    result: list[tuple[int, int]] = []
+    for block in sorted(set(blocks)):
+        if result and result[-1][0] + result[-1][1] == block and result[-1][1] < max_blocks:
+            result[-1] = (result[-1][0], result[-1][1] + 1)
+        else:
+            result.append((block, 1))
+    return result
 
 
 def mask_of(offset: int, length: int) -> int:

@@ -133,6 +133,7 @@ class ChunkFile:
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
+        """Open a blank file from the pool as a new chunk. Raise OSError on failure."""
         self.path = path
         self.handle = FileHandle(path)
         self.fd = self.handle.fd
@@ -151,11 +152,6 @@ class ChunkFile:
         # Set when the chunk is deleted or closed. Another object may then represent the same file.
         self.stale = False
         self.used = True
-
-    @classmethod
-    def create(cls, path: Path, group: int, chunk: int, volume: int, sn: int) -> ChunkFile:
-        """Open a blank file from the pool as a new chunk. Raise OSError on failure."""
-        return cls(path, group, chunk, volume, sn)
 
     @classmethod
     def open(cls, path: Path, group: int, chunk: int, wait: bool = True) -> ChunkFile:
@@ -212,10 +208,6 @@ class ChunkFile:
     def written_mask(self) -> int:
         """The bit mask of the chunk's written blocks, including those that are corrupt or absent on this replica."""
         return int.from_bytes(self._bitmap, "little")
-
-    @property
-    def written_blocks(self) -> int:
-        return self.written_mask.bit_count()
 
     @property
     def is_blank(self) -> bool:

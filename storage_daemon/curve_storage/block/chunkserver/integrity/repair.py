@@ -16,6 +16,7 @@ import msgspec
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
 from curve_storage.consensus.api import AddressResolver, Buffer
 from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.telemetry import logs, metrics
@@ -127,7 +128,7 @@ class Repairer:
         lock = self._locks.setdefault(key, asyncio.Lock())
         try:
             async with lock:
-                for first, count in block_runs(blocks):
+                for first, count in block_runs(blocks, MAX_FETCH_BLOCKS):
                     await self._repair_run(copyset, chunk, first, count, wait_for_peers)
         finally:
             if not lock.locked():
@@ -274,17 +275,6 @@ class Repairer:
             where=where,
             todo="Restore the volume's data from a backup; overwriting the blocks makes them readable again",
         )
-
-
-def block_runs(blocks: Sequence[int]) -> list[tuple[int, int]]:
-    """Group block numbers into (first block, count) runs of at most 1 MiB."""
-    result: list[tuple[int, int]] = []
-    for block in sorted(set(blocks)):
-        if result and result[-1][0] + result[-1][1] == block and result[-1][1] < MAX_FETCH_BLOCKS:
-            result[-1] = (result[-1][0], result[-1][1] + 1)
-        else:
-            result.append((block, 1))
-    return result
 
 
 def verify_reply(entries: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
