@@ -6,13 +6,15 @@ Each commit has its own checkout, Python environment and copy of the cache, beca
 each other's images and programs. An untimed run fills that cache. The timed runs then alternate (A B, B A, ...),
 so that a change in the machine's speed affects both commits. The output of every run is kept in `build/quick-start`.
 
-The benchmark needs root and twice the disk space of the cache, and no test cluster may be running.
+The result is what a user waits for, so it includes any difference in the commits' Python versions and sets of tests.
+The benchmark needs root and twice the disk space of the cache, and no test cluster may exist.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -28,11 +30,12 @@ from bench.block.compare import checkouts, resolve
 from bench.harness import output
 from bench.harness.history import ROOT
 from e2e.testcluster.cluster import KubeCluster
+from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
 LOGS = ROOT / "build" / "quick-start"
-NOT_COPIED = {"box", "wheels"}
-"""The state of the test cluster, and the compiled builds, which `make up` would use for only one of the commits."""
+NOT_COPIED = ("box", "wheels")
+"""Prefixes of the test clusters' data, and of the compiled builds, which `make up` would use for only one commit."""
 
 
 @dataclass(frozen=True)
@@ -57,16 +60,19 @@ TARGETS = {
 class Checkout:
     """A checkout of one commit, with a private copy of the cache."""
 
-    def __init__(self, directory: Path, cache: Path) -> None:
+    def __init__(self, directory: Path, private: Path) -> None:
+        """Copy the cache to `private`. That path must be short, because the playground has Unix sockets below it."""
         self._directory = directory
-        private = directory.with_name(f"cache-{directory.name}")
         private.mkdir()
-        if entries := [entry for entry in cache.glob("*") if entry.name not in NOT_COPIED]:
+        cache = ClusterPaths.default().cache
+        if entries := [entry for entry in cache.glob("*") if not entry.name.startswith(NOT_COPIED)]:
             subprocess.run(["cp", "--archive", "--reflink=auto", *entries, private], check=True)
         self._environment = {**os.environ, "CURVE_CACHE": str(private), "CURVE_PLAYGROUND": str(private / "playground")}
 
     def time(self, target: Target, command: Sequence[str], label: str) -> float:
         """Run `command` and the target's cleanup, and return the seconds of the command. Exit if either fails."""
+        if KubeCluster(progress=Progress()).exists():
+            sys.exit("bench: a test cluster exists, and this benchmark would remove it; run `make down` first")
         path = LOGS / f"{target.name}-{self._directory.name}-{label}.log"
         with path.open("w") as log:
 
@@ -117,16 +123,16 @@ def main() -> None:
     if given.rounds < 1:
         parser.error("--rounds must be at least 1")
     commits = [resolve(name) for name in given.commits]
-    cluster = KubeCluster(progress=Progress())
-    if cluster.running():
-        sys.exit("bench: the test cluster is running, and this benchmark would remove it; run `make down` first")
     LOGS.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="curve-") as work:
-        # Some tests run programs from the checkout as other users.
-        Path(work).chmod(0o755)
-        with checkouts(Path(work), commits, print) as directories:
-            pair = [Checkout(directory, cluster.paths.cache) for directory in directories]
-            results = {name: measure(TARGETS[name], pair, given.rounds) for name in given.targets}
+    work = Path(tempfile.mkdtemp(prefix="curve-"))
+    # Some tests run programs from the checkout as other users.
+    work.chmod(0o755)
+    print(f"bench: working in {work}, which remains after a failure", file=sys.stderr)
+    with checkouts(work, commits, print) as directories:
+        pair = [Checkout(directory, work / name) for directory, name in zip(directories, "ab", strict=True)]
+        results = {name: measure(TARGETS[name], pair, given.rounds) for name in given.targets}
+    # After a failed cleanup, a cluster may still use these caches, and needs its files to be stopped.
+    shutil.rmtree(work)
     output.console(120).print(table(results, given.commits))
 
 
