@@ -18,6 +18,7 @@ import pytest
 
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.volumehost.worker import lifecycle
+from tests.support.waiting import is_listening
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -44,7 +45,9 @@ class Orphan:
 
     def wake(self) -> None:
         self.signal(signal.SIGCONT)
-        self._node.until(lambda: self.control.exists() or self.pid not in self._node.data_processes(), "it listens")
+        self._node.until(
+            lambda: is_listening(self.control) or self.pid not in self._node.data_processes(), "it listens"
+        )
 
 
 def kill_host_and_keeper(node: Any) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import file_volume_process
-from tests.support.waiting import WaitTimeout
+from tests.support.waiting import WaitTimeout, is_listening
 
 MiB = 1 << 20
 SIZE = 64 * MiB
@@ -42,7 +42,7 @@ class Server:
             stderr=subprocess.DEVNULL,
         )  # fmt: skip
         deadline = time.monotonic() + 60
-        while not self.socket.exists():
+        while not is_listening(self.socket):
             assert self.process.poll() is None
             if time.monotonic() >= deadline:
                 raise WaitTimeout("the condition was not met in time")
