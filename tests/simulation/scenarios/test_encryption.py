@@ -163,7 +163,9 @@ def test_data_process_saves_no_plaintext_for_its_successor(tmp_path: Path, is_sh
             flags = [f"--volume-id={session.volume_id}", f"--epoch={owner._attachment.epoch}", "--shared"]
         else:
             await admin.create("/v", "a...")
-            flags = ["--path=/v"]
+            volume = await admin.open("/v", read_only=True)
+            flags = [f"--volume-id={volume.volume_id}"]
+            await volume.close()
         for _ in range(2):
             process = VolumeProcess(parse_arguments([f"--control={tmp_path}/c", "--descriptor=9", "--standby", *flags]))
             process._cluster = admin.connection
