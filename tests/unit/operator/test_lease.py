@@ -124,7 +124,7 @@ async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) 
     task = asyncio.create_task(one.keep_renewing())
     api.down = True
     await asyncio.sleep(0.02)
-    assert not task.done(), "an API server that is away for a moment is no loss"
+    assert not task.done(), "a brief outage of the API server must not end the leadership"
     clock.advance(RENEW_DEADLINE)
     await asyncio.wait_for(task, 30)
 
