@@ -70,6 +70,7 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
 
     Raises:
         ConfigError: The file is unreadable or invalid. The message names the file, the field and the expected value.
+            It is also raised for a variable such as CURVE_LOG__SIZE, which would otherwise have no effect.
     """
     try:
         text = path.read_text()
@@ -87,6 +88,12 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
         field = name.removeprefix("CURVE_").lower()
         if name.startswith("CURVE_") and _is_scalar(model, field):
             data[field] = yaml.safe_load(value)
+        elif name.startswith("CURVE_") and "__" in field and field.partition("__")[0] in model.model_fields:
+            raise ConfigError(
+                "an environment variable cannot override a key in a section",
+                where=name,
+                todo=f"Unset the variable, and set {field.replace('__', '.')} in {path}",
+            )
     return parse(model, data, where=str(path))
 
 

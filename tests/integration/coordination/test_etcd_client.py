@@ -109,19 +109,24 @@ async def test_candidates_are_followed_after_the_channel_is_closed(
     monkeypatch.setattr(candidates, "POLL_SECONDS", 1000.0)
     reader = candidates.CandidateReader(client, b"w/")
     following = asyncio.create_task(reader.follow())
+
+    async def add_and_await(count: int) -> None:
+        writing = asyncio.create_task(client.put(b"w/%d" % count, b"a"))
+        while len((await reader.next()).keys) < count:
+            pass
+        await writing
+
     try:
         async with asyncio.timeout(20):
             await reader.next()
+            # The first listing is over and nothing polls, so only an open watch can report this key.
+            await add_and_await(1)
             old = client.member(0)
-            await asyncio.sleep(0.05)
             client.set_endpoints([client.endpoints[0].replace("127.0.0.1", "localhost")])
             await old.channel.close()
-            # The listing before the new watch can find the first key, but only that watch can report the second.
-            for count in (1, 2):
-                writing = asyncio.create_task(client.put(b"w/%d" % count, b"a"))
-                while len((await reader.next()).keys) < count:
-                    pass
-                await writing
+            # The listing before the new watch can find the second key, but only that watch can report the third.
+            await add_and_await(2)
+            await add_and_await(3)
     finally:
         following.cancel()
 

@@ -20,6 +20,8 @@ import yaml
 
 from curve_storage import errors
 from curve_storage.clock import SystemClock
+from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, read_candidates
+from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import DAEMON_MODULES
@@ -28,6 +30,7 @@ from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.snapshotclone import context, service, uploader
 from curve_storage.snapshotclone.repository import Repository
 from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.telemetry import metrics
 from curve_storage.units import GiB
 from tests.integration.playground.backup_harness import PIECE, Instance, Site, image, ref, until
 from tests.support.ports import free_ports
@@ -458,3 +461,24 @@ async def test_copy_into_another_pool_is_independent_of_its_source(site: Site, c
     assert (await site.volumes())["/copy"].pool == "slow"
     with pytest.raises(errors.FailedPrecondition, match="no store"):
         await site.client.list_backups()
+
+
+async def test_tasks_are_exported_once_and_only_while_the_instance_is_active(site: Site) -> None:
+    def exports() -> int:
+        return [family.name for family in metrics.registry().collect()].count("curve_snapshotclone_tasks")
+
+    etcd = EtcdClient(site.config().etcd)
+    site.stack.push_async_callback(etcd.close)
+    other = await site.elect()
+    running = await site.run_daemon(election_ttl=3)
+    assert exports() == 0
+    await other.close()
+    await until(lambda: exports() == 1)
+
+    # The same process loses its term and wins the next one.
+    await etcd.txn([], deletes=[(await etcd.get_prefix(SNAPSHOTCLONE_ELECTION + b"/"))[0][0].key])
+    await until(lambda: read_candidates(etcd, SNAPSHOTCLONE_ELECTION))
+    await site.client.list_backups()
+    assert exports() == 1
+    await running.cancel_and_wait()
+    assert exports() == 0

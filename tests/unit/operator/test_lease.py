@@ -25,13 +25,15 @@ class FakeApi:
         self.object: dict[str, Any] | None = None
         self.version = 0
         self.down = False
+        self.write_timeouts: list[float | None] = []
 
     async def get(self, path: str) -> dict[str, Any] | None:
         assert path == f"{LEASES}/l"
         self._check()
         return copy.deepcopy(self.object)
 
-    async def call(self, method: str, path: str, manifest: dict[str, Any], **_: Any) -> dict[str, Any]:
+    async def call(self, method: str, path: str, manifest: dict[str, Any], read_timeout: float | None) -> dict[str, Any]:
+        self.write_timeouts.append(read_timeout)
         assert (method, path) in (("POST", LEASES), ("PUT", f"{LEASES}/l"))
         self._check()
         if method == "POST":
@@ -107,6 +109,15 @@ async def test_released_lease_can_be_acquired_immediately() -> None:
     assert await two.try_acquire_or_renew()
     await one.release()
     assert two.is_leader()
+
+
+async def test_every_write_of_the_lease_waits_as_long_as_the_caller_chose() -> None:
+    api = FakeApi()
+    one = LeaderElector(cast(RestClient, api), ManualClock(0), name="l", namespace="n", identity="a", write_timeout=42)
+    for _ in ("create", "renew"):
+        assert await one.try_acquire_or_renew()
+    await one.release()
+    assert api.write_timeouts == [42, 42, 42]
 
 
 async def test_only_one_of_two_concurrent_candidates_wins() -> None:

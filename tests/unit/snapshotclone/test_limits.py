@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -11,7 +12,7 @@ import pytest
 from curve_storage.encryption import Sealer
 from curve_storage.errors import Overloaded, Unavailable
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import context, directory_steps, format, runner
+from curve_storage.snapshotclone import context, format, runner
 from curve_storage.snapshotclone.catalog import Catalog
 from curve_storage.snapshotclone.context import TaskRun
 from curve_storage.snapshotclone.format import BackupHeader
@@ -42,10 +43,12 @@ async def test_finished_backups_make_room_and_unfinished_ones_keep_no_restore_ou
     assert list(service.table.tasks) == ["restored", "failed", "first", "second", "urgent"]
 
 
-async def test_error_of_a_file_system_does_not_stop_the_expiry_of_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory_steps, "admin_access", Mock(side_effect=OSError(5, "I/O error")))
-    monkeypatch.setattr(directory_steps, "delete_orphaned_snapshots", AsyncMock())
+async def test_error_of_a_file_system_does_not_stop_the_expiry_of_other_tasks() -> None:
     service = Service()
+    service.context.mds.filesystems = Mock(
+        Administer=AsyncMock(side_effect=OSError(errno.EIO, "I/O error")),
+        List=AsyncMock(return_value=Mock(filesystems=[])),
+    )
     service.context.mds.snapshots = Mock(List=AsyncMock(return_value=Mock(snapshots=[])))
     source = BackupHeader(id="", filesystem="fs")
     await service.table.put(Task(id="files", kind="backup", source=source, step=ENDED, temporary_snapshot=True))

@@ -246,7 +246,7 @@ class Negotiation:
             self.transmission = export
 
     def _find(self, name: bytes) -> Export | None:
-        """Return the export if it is called `name`. The empty name always selects it."""
+        """Return this server's only export if the client asked for it, or None. An empty `name` means the default."""
         return self._export if name in (b"", self._export.name.encode()) else None
 
 
