@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage import keyring
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
@@ -205,9 +206,9 @@ class Playground:
             client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=2.0)
             try:
                 await self._wait_for_mds(layout, client, deadline)
-                await self._wait_for_pool(layout, client, deadline)
-                if layout.state.metaservers:
-                    await self._wait_for_meta_pool(layout, client, deadline)
+                # A new pool waits for one or two heartbeats, so the two kinds of pool wait at the same time.
+                pools = [self._wait_for_pool, self._wait_for_meta_pool]
+                await gather_or_cancel(wait(layout, client, deadline) for wait in pools)
                 await self._wait_for_health(layout, client, deadline, began)
                 if layout.state.snapshotclone:
                     await self._wait_for_snapshotclone(layout, client, deadline)
@@ -401,13 +402,18 @@ class Playground:
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
                 return f"{online} of {layout.state.metaservers} are online"
+            # The block pools come first, so that every playground has the same pool IDs.
+            existing = await client.topology.ListPools(mds_pb2.Empty(), timeout=2.0)
+            if {DEFAULT_POOL, *layout.state.local_pools} - {pool.name for pool in existing.pools}:
+                return "the block pools do not exist yet"
             request = mds_pb2.CreatePoolRequest(
                 name=DEFAULT_META_POOL, copysets=layout.state.metaservers, kind=mds_pb2.POOL_KIND_META
             )
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 
-        await self._wait_until("the metaservers", layout, deadline, created)
+        if layout.state.metaservers:
+            await self._wait_until("the metaservers", layout, deadline, created)
 
     async def _wait_for_health(
         self, layout: PlaygroundLayout, client: MdsClient, deadline: float, began: float

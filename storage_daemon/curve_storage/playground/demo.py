@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -281,11 +282,13 @@ class _Demo:
             return False
         self._reporter.working("creating and mounting a shared file system")
         await lifecycle.create(self._cluster, FILESYSTEM, store="", options={})
+
+        async def mount(path: Path) -> None:
+            path.mkdir(parents=True, exist_ok=True)
+            await self._host.MountFilesystem(volumehost_pb2.MountRequest(filesystem=FILESYSTEM, path=str(path)))
+
         try:
-            for path in self._mount_points:
-                path.mkdir(parents=True, exist_ok=True)
-                request = volumehost_pb2.MountRequest(filesystem=FILESYSTEM, path=str(path))
-                await self._host.MountFilesystem(request)
+            await gather_or_cancel(map(mount, self._mount_points))
         except FailedPrecondition as error:
             self._reporter.skipped(f"No shared file system: {error.what}")
             return False
