@@ -230,6 +230,18 @@ def test_incomplete_point_that_the_other_site_never_had_is_preserved_before_it_i
     assert b.content == a.content and b.diverged == [{1}]
 
 
+def test_primary_that_went_back_in_time_does_not_reuse_the_number_of_an_incomplete_point() -> None:
+    own = State(id="a", role="primary", term=0, last_number=2)
+    peer = State(id="b", role="standby", term=0, incomplete=PointId(3, "a", "ffffffff"))
+    site = decide.Site(state=own, published=own, desired_role="primary", is_due=True)
+    assert decide.decide(site, peer) == decide.TakePoint(4)
+
+
+def test_incomplete_point_with_a_forged_number_is_refused() -> None:
+    with pytest.raises(Corruption, match="impossibly high"):
+        State(id="b", role="standby", term=0, incomplete=PointId(1 << 63, "a", "00000000")).check(now_ms=0)
+
+
 @pytest.mark.parametrize(
     "changes",
     [

@@ -283,5 +283,7 @@ def _is_newer(point: PointId, state: State) -> bool:
 
 
 def _next_number(site: Site, peer: State | None) -> int:
-    known = (*site.state.points, *(peer.points if peer else ()))
-    return max([site.state.last_number, *(each.number for each in known)]) + 1
+    # A site that has gone back in time may know its former newest point only as the other site's incomplete one. If it
+    # used that number again, the random nonces would decide whether its state seems to have gone backwards.
+    known = (*site.state.points, *((*peer.points, peer.incomplete) if peer else ()))
+    return max([site.state.last_number, *(each.number for each in known if each)]) + 1

@@ -155,8 +155,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         The numbers that follow it might not be encodable. The limit rises with time, because a fixed one would refuse
         the successors of a forged number just below it.
         """
-        points = (*self.points, self.offer.point) if self.offer else self.points
-        if max([self.term, *(each.number for each in points)]) > (1 << 62) + now_ms:
+        points = (*self.points, self.incomplete, self.offer.point if self.offer else None)
+        if max([self.term, *(each.number for each in points if each)]) > (1 << 62) + now_ms:
             raise Corruption("the site's promotion counter or the number of a recovery point is impossibly high")
 
 
