@@ -237,6 +237,14 @@ def test_primary_that_went_back_in_time_does_not_reuse_the_number_of_an_incomple
     assert decide.decide(site, peer) == decide.TakePoint(4)
 
 
+def test_only_a_lower_point_number_makes_a_state_outdated() -> None:
+    def state(number: int, nonce: str) -> State:
+        return State(id="a", role="primary", term=0, points=(PointId(number, "a", nonce),))
+
+    assert not decide.has_gone_backwards(state(3, "ffffffff"), state(3, "00000000"))
+    assert decide.has_gone_backwards(state(3, "00000000"), state(2, "ffffffff"))
+
+
 def test_incomplete_point_with_a_forged_number_is_refused() -> None:
     with pytest.raises(Corruption, match="impossibly high"):
         State(id="b", role="standby", term=0, incomplete=PointId(1 << 63, "a", "00000000")).check(now_ms=0)

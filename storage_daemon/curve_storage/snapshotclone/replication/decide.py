@@ -165,7 +165,8 @@ def has_gone_backwards(earlier: State | None, later: State | None) -> bool:
     """Return whether a site's newest recovery point has become older between two readings of its state."""
     if not (earlier and later and earlier.head and later.head):
         return False
-    return earlier.id == later.id and (later.incomplete or later.head) < earlier.head
+    # Points with the same number differ only in random parts, which say nothing about their age.
+    return earlier.id == later.id and (later.incomplete or later.head).number < earlier.head.number
 
 
 def find_common(own: State, peer: State | None) -> PointId | None:
@@ -283,7 +284,6 @@ def _is_newer(point: PointId, state: State) -> bool:
 
 
 def _next_number(site: Site, peer: State | None) -> int:
-    # A site that has gone back in time may know its former newest point only as the other site's incomplete one. If it
-    # used that number again, the random nonces would decide whether its state seems to have gone backwards.
+    # A site that has gone back in time may know its former newest point only as the other site's incomplete one.
     known = (*site.state.points, *((*peer.points, peer.incomplete) if peer else ()))
     return max([site.state.last_number, *(each.number for each in known if each)]) + 1
