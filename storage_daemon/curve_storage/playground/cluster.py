@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage import keyring
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import gather_all
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
@@ -207,8 +207,9 @@ class Playground:
             try:
                 await self._wait_for_mds(layout, client, deadline)
                 # A new pool waits for one or two heartbeats, so the two kinds of pool wait at the same time.
+                # If both fail, the error of the block pools is raised, because it is the cause.
                 pools = [self._wait_for_pool, self._wait_for_meta_pool]
-                await gather_or_cancel(wait(layout, client, deadline) for wait in pools)
+                await gather_all([wait(layout, client, deadline) for wait in pools])
                 await self._wait_for_health(layout, client, deadline, began)
                 if layout.state.snapshotclone:
                     await self._wait_for_snapshotclone(layout, client, deadline)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -288,7 +288,7 @@ class _Demo:
             await self._host.MountFilesystem(volumehost_pb2.MountRequest(filesystem=FILESYSTEM, path=str(path)))
 
         try:
-            await gather_or_cancel(map(mount, self._mount_points))
+            await gather_all([mount(path) for path in self._mount_points])
         except FailedPrecondition as error:
             self._reporter.skipped(f"No shared file system: {error.what}")
             return False

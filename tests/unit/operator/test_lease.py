@@ -32,7 +32,9 @@ class FakeApi:
         self._check()
         return copy.deepcopy(self.object)
 
-    async def call(self, method: str, path: str, manifest: dict[str, Any], read_timeout: float | None) -> dict[str, Any]:
+    async def call(
+        self, method: str, path: str, manifest: dict[str, Any], read_timeout: float | None
+    ) -> dict[str, Any]:
         self.write_timeouts.append(read_timeout)
         assert (method, path) in (("POST", LEASES), ("PUT", f"{LEASES}/l"))
         self._check()

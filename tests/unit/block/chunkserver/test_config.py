@@ -44,8 +44,8 @@ def test_variable_for_a_key_in_a_section_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="CURVE_LOG__SEGMENT_SIZE") as caught:
         load(ChunkServerConfig, path, {"CURVE_LOG__SEGMENT_SIZE": "16Mi"})
     assert f"set log.segment_size in {path}" in caught.value.todo
-    # Kubernetes adds variables for every Service, here for one called `curve--a`.
-    load(ChunkServerConfig, path, {"CURVE__A_PORT": "tcp://10.0.0.1:80", "LOG__SEGMENT_SIZE": "16Mi"})
+    # Kubernetes adds variables for every Service, here for one called `curve-a--b`.
+    load(ChunkServerConfig, path, {"CURVE_A__B_PORT": "tcp://10.0.0.1:80", "LOG__SEGMENT_SIZE": "16Mi"})
 
 
 def test_log_segments_that_cannot_hold_the_longest_write_are_refused(tmp_path: Path) -> None:
