@@ -67,17 +67,21 @@ class Checkout:
         cache = ClusterPaths.default().cache
         if entries := [entry for entry in cache.glob("*") if not entry.name.startswith(NOT_COPIED)]:
             subprocess.run(["cp", "--archive", "--reflink=auto", *entries, private], check=True)
-        self._environment = {**os.environ, "CURVE_CACHE": str(private), "CURVE_PLAYGROUND": str(private / "playground")}
+        self._private = private
 
     def time(self, target: Target, command: Sequence[str], label: str) -> float:
         """Run `command` and the target's cleanup, and return the seconds of the command. Exit if either fails."""
         if KubeCluster(progress=Progress()).exists():
             sys.exit("bench: a test cluster exists, and this benchmark would remove it; run `make down` first")
+        environment = {**os.environ, "CURVE_CACHE": str(self._private)}
+        # The demo must not delete the user's playground. The tests of older commits fail if this variable is set.
+        if target.name == "demo":
+            environment["CURVE_PLAYGROUND"] = str(self._private / "playground")
         path = LOGS / f"{target.name}-{self._directory.name}-{label}.log"
         with path.open("w") as log:
 
             def run(arguments: Sequence[str]) -> int:
-                return subprocess.call(arguments, cwd=self._directory, env=self._environment, stdout=log, stderr=log)
+                return subprocess.call(arguments, cwd=self._directory, env=environment, stdout=log, stderr=log)
 
             started = time.monotonic()
             try:

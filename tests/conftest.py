@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -15,6 +16,9 @@ from tests.support.etcd_cluster import EtcdCluster, EtcdMissing
 
 def pytest_configure(config: pytest.Config) -> None:
     """Start the reaper before any test module is imported, because some modules copy the environment."""
+    # A developer's shell may select a cluster, which the tests must not use.
+    for name in ("CURVE_PLAYGROUND", "CURVE_CLIENT_CONFIG"):
+        os.environ.pop(name, None)
     stack = ExitStack()
     config.add_cleanup(stack.close)
     stack.enter_context(reaping())

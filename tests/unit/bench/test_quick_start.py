@@ -15,6 +15,8 @@ MAKEFILE = """\
 warm run clean:
 \t@echo $(notdir $(CURDIR))-$@ >> ../calls
 \t@touch $(CURVE_CACHE)/used
+playground:
+\t@echo "[$(CURVE_PLAYGROUND)]" >> ../calls
 fail:
 \t@false
 """
@@ -44,6 +46,12 @@ def test_commits_are_warmed_up_and_then_alternate_with_their_own_caches(pair: li
     assert calls(tmp_path)[1::2] == [f"{name}-clean" for name in "ababba"]
     assert {entry.name for entry in (tmp_path / "cache-a").iterdir()} == {"bin", "used"}
     assert not (tmp_path / "cache" / "used").exists()
+
+
+def test_only_the_demo_gets_a_playground(pair: list[Checkout], tmp_path: Path) -> None:
+    for name in ("demo", "test"):
+        pair[0].time(Target(name, ()), ("make", "playground"), "round1")
+    assert calls(tmp_path) == [f"[{tmp_path}/cache-a/playground]", "[]"]
 
 
 def test_failed_command_is_cleaned_up_and_gives_no_time(pair: list[Checkout], tmp_path: Path) -> None:
