@@ -15,7 +15,7 @@ from tests.support.etcd_cluster import EtcdCluster, EtcdMissing
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the reaper before any test module is imported, because some modules copy the environment."""
+    """Prepare the environment and start the reaper before any test module is imported and copies the environment."""
     # A developer's shell may select a cluster, which the tests must not use.
     for name in ("CURVE_PLAYGROUND", "CURVE_CLIENT_CONFIG"):
         os.environ.pop(name, None)

@@ -70,7 +70,7 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
 
     Raises:
         ConfigError: The file is unreadable or invalid. The message names the file, the field and the expected value.
-            It is also raised for a variable such as CURVE_LOG__SIZE, which would otherwise have no effect.
+            It is also raised for a variable such as CURVE_LOG__MAX_SIZE, which would otherwise have no effect.
     """
     try:
         text = path.read_text()

@@ -1,4 +1,4 @@
-"""Tests that the comparison of the README's commands is fair, and that it leaves a user's test cluster alone."""
+"""Tests for `bench.quick_start`, which times `make demo`, `make up` and `make test` on two commits."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ TARGET = Target("run", ("make", "warm"), ("make", "clean"))
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Checkout]:
-    """Two checkouts, `a` and `b`, whose make targets append their names to the file `calls`."""
+    """Create the checkouts `a` and `b`, with a Makefile that logs the targets that run to `tmp_path / "calls"`."""
     monkeypatch.setenv("CURVE_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(quick_start, "LOGS", tmp_path)
+    # The real check would also find a test cluster that the developer is running on this machine.
     monkeypatch.setattr(KubeCluster, "exists", lambda _: (tmp_path / "cluster").exists())
     for name in ("cache/bin", "cache/box", "cache/wheels", "a", "b"):
         (tmp_path / name).mkdir(parents=True)

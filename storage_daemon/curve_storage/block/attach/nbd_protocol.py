@@ -246,7 +246,7 @@ class Negotiation:
             self.transmission = export
 
     def _find(self, name: bytes) -> Export | None:
-        """Return this server's only export if the client asked for it, or None. An empty `name` means the default."""
+        """Return the NBD export that this server offers if `name` is its name or is empty, and otherwise None."""
         return self._export if name in (b"", self._export.name.encode()) else None
 
 

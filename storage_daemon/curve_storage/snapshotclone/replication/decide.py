@@ -284,6 +284,6 @@ def _is_newer(point: PointId, state: State) -> bool:
 
 
 def _next_number(site: Site, peer: State | None) -> int:
-    # A site that has gone back in time may know its former newest point only as the other site's incomplete one.
+    # After this site is restored to an earlier state, the highest number may survive only in `peer.incomplete`.
     known = (*site.state.points, *((*peer.points, peer.incomplete) if peer else ()))
     return max([site.state.last_number, *(each.number for each in known if each)]) + 1

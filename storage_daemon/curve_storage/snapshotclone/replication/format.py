@@ -41,7 +41,7 @@ class PointId(msgspec.Struct, frozen=True, order=True, array_like=True):
     """The ID of a recovery point (a snapshot of all replicated volumes), which is the same at both sites.
 
     Attributes:
-        number: Higher than that of every point that its author knew of.
+        number: Higher than that of every complete point that its author knew of.
         author: The ID of the site that took it.
         nonce: Random, because a site that has lost its record may use a number again.
     """
