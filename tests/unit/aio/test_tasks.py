@@ -50,6 +50,15 @@ async def test_gather_all_lets_the_other_work_finish_before_it_raises() -> None:
     assert events == ["finished"]
 
 
+async def test_gather_all_raises_the_error_of_the_first_work_even_if_it_fails_last() -> None:
+    async def fail_later() -> None:
+        await asyncio.sleep(0)
+        raise KeyError("the cause")
+
+    with pytest.raises(KeyError, match="the cause"):
+        await gather_all([fail_later(), fail()])
+
+
 async def test_gather_or_cancel_ends_the_other_work_before_it_raises() -> None:
     async def cancelled_in_time(events: list[str]) -> None:
         try:

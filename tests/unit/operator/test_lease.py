@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from aiohttp import test_utils, web
 
+from curve_kube import client, credentials
 from curve_kube import leader_election as module
 from curve_kube.client import RestClient
 from curve_kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
+from curve_operator.runtime.process import OperatorProcess
 from curve_storage.clock import ManualClock
-from curve_storage.errors import Aborted, AlreadyExists, Unavailable
+from curve_storage.errors import Aborted, AlreadyExists, PermissionDenied, Unavailable
+from tests.support.service_account import serving_context
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/n/leases"
 
@@ -25,6 +30,7 @@ class FakeApi:
         self.object: dict[str, Any] | None = None
         self.version = 0
         self.down = False
+        self.failed_call = asyncio.Event()
         self.write_timeouts: list[float | None] = []
 
     async def get(self, path: str) -> dict[str, Any] | None:
@@ -47,6 +53,7 @@ class FakeApi:
 
     def _check(self) -> None:
         if self.down:
+            self.failed_call.set()
             raise Unavailable("no API server")
 
     def _store(self, manifest: dict[str, Any]) -> dict[str, Any]:
@@ -122,6 +129,31 @@ async def test_every_write_of_the_lease_waits_as_long_as_the_caller_chose() -> N
     assert api.write_timeouts == [42, 42, 42]
 
 
+async def test_operator_becomes_leader_if_a_write_takes_longer_than_the_read_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def respond(request: web.BaseRequest) -> web.Response:
+        if request.method == "POST":
+            await asyncio.sleep(2 * client.READ_TIMEOUT)
+            return web.json_response(await request.json())
+        if request.path.endswith("/curveclusters"):
+            return web.json_response({"message": "forbidden"}, status=403)
+        return web.json_response({"message": "not found"}, status=404)
+
+    server = test_utils.RawTestServer(respond)
+    await server.start_server(ssl=serving_context(tmp_path))
+    (tmp_path / "token").write_text("token")
+    monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT_DIRECTORY", tmp_path)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.port))
+    monkeypatch.setattr(client, "READ_TIMEOUT", 0.2)
+    operator = OperatorProcess("curve:test", ["n"], lease_namespace="n", identity="a", http=("127.0.0.1", 0))
+    async with server:
+        # Only the leader lists the clusters. The refusal of that list ends it before it starts its watches.
+        with pytest.raises(PermissionDenied):
+            await asyncio.wait_for(operator.run(asyncio.Event()), 30)
+
+
 async def test_only_one_of_two_concurrent_candidates_wins() -> None:
     api = FakeApi()
     api.object = {"metadata": {"resourceVersion": "0"}, "spec": {}}
@@ -136,7 +168,7 @@ async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) 
     assert await one.try_acquire_or_renew()
     task = asyncio.create_task(one.keep_renewing())
     api.down = True
-    await asyncio.sleep(0.02)
+    await asyncio.wait_for(api.failed_call.wait(), 30)
     assert not task.done(), "a brief outage of the API server must not end the leadership"
     clock.advance(RENEW_DEADLINE)
     await asyncio.wait_for(task, 30)
