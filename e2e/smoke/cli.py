@@ -34,10 +34,13 @@ def up(progress: Progress, disk: int, compiled: bool, oldest_kubernetes: bool = 
         installation = Installation(box, progress, disk)
         installation.values["cluster"]["spec"]["dashboard"] = {"enabled": True}
         installation.install()
-        installation.await_filesystem()
-        result, files = tools.concurrently(
-            progress, lambda: block_volume.run(box, progress), lambda: shared_volume.run(box, progress)
-        )
+
+        def share_files() -> shared_volume.Result:
+            installation.await_filesystem()
+            return shared_volume.run(box, progress)
+
+        # The test of the block volume takes longer and needs no file system, so it does not wait for one.
+        result, files = tools.concurrently(progress, lambda: block_volume.run(box, progress), share_files)
         dashboard = installation.open_dashboard()
     code = "compiled" if compiled or cached else "pure Python; use `make up COMPILED=1` before you measure performance"
     processes = box.processes()
