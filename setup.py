@@ -21,7 +21,6 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 HOT = {
-    "": "cluster_clock",
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_server volume_file",
     "block.chunkserver": "service statistics ticket_revocations ticket_service",
@@ -46,6 +45,7 @@ HOT = {
     "fs.metadata.ops": "attributes directories journaled leases slices",
     "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges recent_listings replies",
     "fuse": "abi buffers dispatch request session statistics",
+    "model": "cluster_clock",
     "objectstore": "direct_reader",
     "replica_server": "cluster_token",
     "replica_server.disk": "address_book",

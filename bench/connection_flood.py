@@ -27,10 +27,10 @@ import grpc
 import uvloop
 
 from curve_operator.pki import authority
-from curve_storage.config import TlsFiles
-from curve_storage.programs import raise_open_file_limit
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.programs import raise_open_file_limit
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.tls import SERVER_NAME

@@ -39,7 +39,7 @@ from bench.harness.history import ROOT
 from bench.harness.steps import CPU_KINDS, Meter, Step
 from bench.peers import ceph, files, gluster, sandbox, seaweed
 from bench.peers.installation import install
-from curve_storage import keyring
+from curve_storage.crypto import keyring
 from curve_storage.playground import state
 from curve_storage.units import GiB, MiB
 from e2e.testcluster.images import wheel

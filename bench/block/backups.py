@@ -17,14 +17,14 @@ from pathlib import Path
 
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness.cluster import UP_TIMEOUT, LogFunction, progress, workspace
-from curve_storage import keyring
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
+from curve_storage.crypto import keyring
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import backups_pb2, mds_pb2
-from curve_storage.snapshotclone.repository import PREFIX
+from curve_storage.snapshotclone.store.repository import PREFIX
 from curve_storage.units import GiB, KiB, MiB
 
 _VOLUME, _RESTORED = "/bench", "/bench-restored"

@@ -21,8 +21,8 @@ from bench.harness import block_jobs, database_jobs
 from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.proc_stats import cpu_seconds
 from bench.peers.sandbox import command
+from curve_storage.model.pool_names import DEFAULT_POOL, local_pool_name
 from curve_storage.playground.layout import NODE
-from curve_storage.pool_names import DEFAULT_POOL, local_pool_name
 from curve_storage.units import GiB, MiB, parse_size
 
 _POOLS = {"local": local_pool_name("local", NODE), "replicated": DEFAULT_POOL}

@@ -21,12 +21,12 @@ from pathlib import Path
 
 from bench.harness import proc_stats
 from curve_operator.pki import authority
-from curve_storage.config import TlsFiles
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
+from curve_storage.startup.config import TlsFiles
 from curve_storage.wire.tls import SERVER_NAME
 
 PREFIX = "curve-bench-"

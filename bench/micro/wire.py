@@ -29,7 +29,7 @@ import uvloop
 
 from bench.harness import output
 from bench.harness.cluster import issue_certificate
-from curve_storage.config import TlsFiles
+from curve_storage.startup.config import TlsFiles
 from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
 from curve_storage.wire import tls_transport

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.cluster_service import handle_heartbeat
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, PoolRecord
 from curve_storage.mds.state.store import MemberCopy
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import TiB
 
 REPLICAS = 3

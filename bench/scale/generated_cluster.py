@@ -15,9 +15,9 @@ import msgspec
 
 from curve_storage.block.client.session import RENEW_TIMEOUT, VolumeSession
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.state import records
 from curve_storage.mds.volumes import chunk_ids
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, TiB

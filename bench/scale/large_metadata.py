@@ -34,7 +34,6 @@ from bench.harness.output import subset_of
 from bench.scale.generated_cluster import FIRST_VOLUME, GeneratedCluster, SimulatedChunkserver, SimulatedWriter
 from bench.scale.report import Report
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.election import read_candidates
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import CurveError, NotFound
@@ -46,6 +45,7 @@ from curve_storage.playground.processes import MARK
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import snapshots_pb2
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 from curve_storage.units import GiB, MiB, TiB

@@ -11,9 +11,7 @@ from pathlib import Path
 
 from bench.scale.fake_cluster import CountingStore, NullTransport, Signer
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig
 from curve_storage.errors import NoSpace
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
@@ -25,6 +23,8 @@ from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
+from curve_storage.model.feature_level import LEVEL
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
 
 Layout = list[tuple[str, int]]

@@ -1,6 +1,6 @@
 """The entry point of `curve-csi` and `python -m curve_csi`."""
 
-from curve_storage.programs import launcher
+from curve_storage.startup.programs import launcher
 
 main = launcher("curve_csi.main")
 

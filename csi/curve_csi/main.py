@@ -29,10 +29,10 @@ from curve_csi.spec import topology
 from curve_kube import client, credentials
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.config import load
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.startup.config import load
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from grpc.aio import AioRpcError
 
-from curve_storage import keyring
+from curve_storage.crypto import keyring
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.playground.cluster import last_lines

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from e2e.smoke import faults
 from e2e.smoke.install import HEALTHY_TIMEOUT, NAMESPACE, Installation
 from e2e.testcluster.cluster import KubeCluster

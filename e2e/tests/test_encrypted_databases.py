@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.keyring import SECRET_KEY
+from curve_storage.crypto.keyring import SECRET_KEY
 from e2e.smoke.install import CLUSTER, HEALTHY_TIMEOUT, NAMESPACE, Installation, storage_class
 from e2e.smoke.workload import Workload
 from e2e.testcluster.cluster import KubeCluster

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from curve_csi.block import volume_id
-from curve_storage.pool_names import DEFAULT_POOL, local_pool_name
+from curve_storage.model.pool_names import DEFAULT_POOL, local_pool_name
 from curve_storage.units import CHUNK_SIZE, MiB
 from curve_storage.wire.messages import split_group
 from e2e.databases.servers import Postgres

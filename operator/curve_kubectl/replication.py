@@ -24,7 +24,7 @@ from curve_kubectl.options import OutputOption
 from curve_operator import names
 from curve_storage.cli.output import Column, Format, show, table
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.telemetry.claims import NOT_PRIMARY
 
 app = typer.Typer(help="Fail over to a standby site and back, and test that with drills.", no_args_is_help=True)

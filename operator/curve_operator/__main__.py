@@ -1,6 +1,6 @@
 """The entry point of `curve-operator` and `python -m curve_operator`."""
 
-from curve_storage.programs import launcher
+from curve_storage.startup.programs import launcher
 
 main = launcher("curve_operator.main")
 

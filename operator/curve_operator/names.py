@@ -9,7 +9,7 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 
-from curve_storage.pool_names import DEFAULT_META_POOL
+from curve_storage.model.pool_names import DEFAULT_META_POOL
 
 GROUP = "operator.curve.io"
 VERSION = "v1"

@@ -2,9 +2,10 @@
 
 A package imports only from the packages listed before it. The import contracts in `pyproject.toml` enforce this.
 
-- `errors`, `units`, `clock`, `config`, `feature_level`: definitions that every component uses.
-- `programs`: the console scripts of the daemons, which import a daemon only after checking the installation.
-- `aio`, `system`, `telemetry`: support for asyncio, the local operating system, logs and metrics.
+- `errors`, `units`, `clock`: definitions that every package uses.
+- `model`, `crypto`: the types and rules on which several components must agree, and encryption at rest.
+- `aio`, `system`: support for asyncio and the local operating system.
+- `startup`, `telemetry`: the start and configuration of a program, and its logs, metrics and health endpoints.
 - `proto`, `wire`, `rpc`: the gRPC control plane and the binary data-plane protocol.
 - `coordination`, `fuse`, `objectstore`: clients for etcd, the kernel's FUSE protocol and object stores.
 - `consensus`: Raft, with many groups that share one write-ahead log (WAL).
@@ -13,6 +14,8 @@ A package imports only from the packages listed before it. The import contracts 
 - `block`, `fs`: the servers and clients for block volumes and for file systems.
 - `diagnosis`: the findings, explanations and rates that the command line and the dashboard present.
 - `mds`: the metadata service (MDS), which manages topology, placement, volumes and file systems.
+- `snapshotclone`: the service for backups, restores, copies and replication to a standby site.
+- `dashboard`: the web dashboard.
 - `volumehost`: the daemon that attaches volumes and mounts file systems on a node.
 - `playground`, `cli`: a local cluster, and the `curve` command.
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import msgspec
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import dump, lifecycle, quotas
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
@@ -23,7 +24,6 @@ from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.fs.protocol.dump_format import DumpWriter
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.snapshots import restore
-from curve_storage.keyring import Keyring
 from curve_storage.proto import filesystems_pb2, mds_pb2, replications_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from tests.formats.images import Image

@@ -18,7 +18,6 @@ from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.snapshots import ids as fs_snapshots
 from curve_csi.snapshots import claims, handles
 from curve_kubectl import claim_backups
-from curve_storage import keyring
 from curve_storage.block.chunkserver.copyset import commands, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
 from curve_storage.consensus.api import Membership, SnapshotPiece
@@ -27,14 +26,15 @@ from curve_storage.consensus.host import codec
 from curve_storage.consensus.raft.messages import APPEND, Message
 from curve_storage.coordination import snapshot
 from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.diagnosis import bundle
 from curve_storage.diagnosis.model import ClusterState, Volume
-from curve_storage.encryption import Sealer
 from curve_storage.errors import NotLeader
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.raft_snapshot import DATABASE, ReplicaSink, ReplicaSource
 from curve_storage.mds.state import records
-from curve_storage.snapshotclone.metadata_store import MetadataStore
+from curve_storage.snapshotclone.store.metadata_store import MetadataStore
 from curve_storage.units import MiB
 from curve_storage.wire import frame, messages, status, tickets, token
 from curve_storage.wire.connection import FrameConnection

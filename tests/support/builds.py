@@ -91,7 +91,7 @@ def next_level_build(directory: Path) -> Build:
     """Copy the current code to `directory`, and make it support one more feature level."""
     build = Build(directory, "+next")
     shutil.copytree(ROOT / _PACKAGE, directory / _PACKAGE, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
-    _append(directory / _PACKAGE / "feature_level.py", "LEVEL += 1")
+    _append(directory / _PACKAGE / "model/feature_level.py", "LEVEL += 1")
     _label_version(build)
     return build
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from curve_storage.config import TlsFiles
+from curve_storage.startup.config import TlsFiles
 from curve_storage.wire.tls import SERVER_NAME
 
 _DAY = datetime.timedelta(days=1)

@@ -13,7 +13,7 @@ import urllib.request
 from pathlib import Path
 from typing import IO
 
-from curve_storage.config import EtcdConfig
+from curve_storage.startup.config import EtcdConfig
 from tests.support.ports import free_ports
 
 

@@ -22,12 +22,12 @@ from curve_operator import names
 from curve_operator.components import snapshotclone
 from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of
-from curve_storage.config import TlsFiles
 from curve_storage.errors import Aborted, NotFound
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import filesystems_pb2, filesystems_pb2_grpc, mds_pb2_grpc
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.startup.config import TlsFiles
 from tests.support.builds import CURRENT_BUILD, Build
 from tests.support.control_plane import ControlPlane
 from tests.support.ports import free_ports

@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 
-from curve_storage.programs import raise_open_file_limit
+from curve_storage.startup.programs import raise_open_file_limit
 
 
 @asynccontextmanager

@@ -19,7 +19,7 @@ from curve_operator.model.actions import Apply
 from curve_operator.model.observed import MdsView, ObservedCluster
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 
 Manifest = dict[str, Any]
 NODES = [Node(f"n{index}", {"kubernetes.io/arch": "arm64"}) for index in range(3)]

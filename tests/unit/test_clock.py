@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.clock import ManualClock, seconds_to_next_tick
-from curve_storage.cluster_clock import ClusterClock
+from curve_storage.model.cluster_clock import ClusterClock
 
 
 @pytest.mark.parametrize(

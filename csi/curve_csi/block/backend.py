@@ -8,14 +8,14 @@ from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
 from curve_csi.snapshots.barrier import Barrier
 from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
-from curve_storage import sector_size
 from curve_storage.client.backups import BackupClient
 from curve_storage.clock import SystemClock
-from curve_storage.config import TlsFiles
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model import sector_size
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0

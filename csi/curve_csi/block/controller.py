@@ -23,7 +23,6 @@ from curve_csi.spec import topology, validation
 from curve_csi.spec.health import ClusterHealth, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
-from curve_storage import sector_size
 from curve_storage.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -33,7 +32,8 @@ from curve_storage.errors import (
     PoolFull,
     ResourceExhausted,
 )
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
+from curve_storage.model import sector_size
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"

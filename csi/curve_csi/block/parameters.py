@@ -10,9 +10,9 @@ from curve_csi.block import io_limits
 from curve_csi.block.capabilities import FILESYSTEMS
 from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
-from curve_storage import sector_size, snapshot_space
 from curve_storage.errors import InvalidArgument
-from curve_storage.pool_names import is_local_pool, split_pool_name
+from curve_storage.model import sector_size, snapshot_space
+from curve_storage.model.pool_names import is_local_pool, split_pool_name
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"

@@ -12,7 +12,7 @@ from curve_csi.block.capabilities import SHARED_MODES
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.spec import topology
 from curve_storage.errors import FailedPrecondition, InvalidArgument, PoolFull
-from curve_storage.pool_names import local_pool_name, short_node_name, split_pool_name
+from curve_storage.model.pool_names import local_pool_name, short_node_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
 
 Pools = Mapping[str, mds.Pool]

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from curve_csi.fs.volume_id import FILESYSTEM
 from curve_csi.spec.validation import ATTRIBUTES_CLASS, RESERVED_PREFIX
-from curve_storage import snapshot_space
 from curve_storage.errors import InvalidArgument
+from curve_storage.model import snapshot_space
 
 KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", snapshot_space.PARAMETER, "clusterID")
 ATTRIBUTES = ("clusterID",)

@@ -19,7 +19,7 @@ from curve_csi.recovery.node_inventory import NodeInventory
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition
 from curve_storage.fs.admin.eviction import evict
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id
 from curve_storage.client.cluster import Cluster
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 
 MDS_TIMEOUT = 5.0

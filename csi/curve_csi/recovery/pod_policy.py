@@ -10,7 +10,7 @@ from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
 from curve_kube.client import Manifest
 from curve_storage.errors import CurveError
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 UNREACHABLE = "node.kubernetes.io/unreachable"
 _NODE_LOCAL_VOLUME_TYPES = frozenset(

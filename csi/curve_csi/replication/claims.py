@@ -18,7 +18,7 @@ from curve_csi.snapshots.claims import labels_of
 from curve_kube.client import Manifest
 from curve_kube.replication import AWAITS_DATA, ClaimState, ClaimStatus, SharedSource, SiteStatus
 from curve_storage.errors import Corruption, FailedPrecondition
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.telemetry.claims import MANIFEST_LABEL, NOT_PRIMARY
 
 _CLAIMS = TypeAdapter(list[ClaimStatus])

@@ -18,10 +18,10 @@ from curve_csi.spec import capacity, topology
 from curve_csi.spec.labels import CREATOR_LABEL, claim_labels
 from curve_kube.client import Manifest, RestClient, path_segment
 from curve_kube.replication import ClaimStatus
-from curve_storage import sector_size
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import quotas
+from curve_storage.model import sector_size
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import NOT_PRIMARY, claim_of
 

@@ -19,7 +19,7 @@ from curve_storage.client.backups import to_exception
 from curve_storage.client.replications import phase_name, role_name
 from curve_storage.clock import Clock
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InvalidArgument, NotFound, PoolFull
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, split_pool_name
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, split_pool_name
 from curve_storage.proto import backups_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb

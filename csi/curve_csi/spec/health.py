@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.health_codes import NOT_EVALUATED
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.health_codes import NOT_EVALUATED
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import volumehost_pb2 as host
 

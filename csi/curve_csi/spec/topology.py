@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from curve_storage.pool_names import short_node_name
+from curve_storage.model.pool_names import short_node_name
 
 ZONE = "topology.kubernetes.io/zone"
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-from curve_storage.pool_names import MAX_POOL_NAME_LENGTH
+from curve_storage.model.pool_names import MAX_POOL_NAME_LENGTH
 
 NODE_NAME = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
 POOL_NAME = Annotated[str, Field(max_length=MAX_POOL_NAME_LENGTH, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]

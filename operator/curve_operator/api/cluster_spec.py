@@ -23,7 +23,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 DEFAULT_REPLICAS = 3
 IMMUTABLE = "self == oldSelf"

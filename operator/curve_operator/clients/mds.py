@@ -13,13 +13,13 @@ from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, NotFound
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.pool_names import is_local_pool
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 
 TIMEOUT = 5.0
 POOL_TIMEOUT = 60.0

@@ -17,7 +17,7 @@ from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequ
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.units import MiB, parse_size
 
 NAME = "chunkserver"

@@ -26,7 +26,7 @@ from curve_operator.model.placement import ExistingDaemon
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 CATCH_UP_TIME = timedelta(minutes=10)
 """While the MDS is unreachable, a daemon that has been ready for this long is assumed to be up to date."""

@@ -20,7 +20,7 @@ from curve_operator.model.placement import Slot, tolerates_taints
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 CONDITION = "LocalPoolsReady"
 START_TIMEOUT = timedelta(minutes=10)

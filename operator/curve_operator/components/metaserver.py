@@ -15,7 +15,7 @@ from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIE
 from curve_operator.names import META_POOL, OBJECT_SERVER
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 NAME = "metaserver"
 WIPE_OPTION = "--directory"

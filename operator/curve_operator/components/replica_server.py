@@ -19,7 +19,7 @@ from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptio
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
-from curve_storage.pool_names import is_local_pool, split_pool_name
+from curve_storage.model.pool_names import is_local_pool, split_pool_name
 
 CATCH_UP_DELAY = timedelta(seconds=15)
 """How long a rolling restart waits after a daemon has become ready before it restarts the next one.

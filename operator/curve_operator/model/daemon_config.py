@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from curve_operator.model.settings import ClusterSettings
-from curve_storage import keyring
+from curve_storage.crypto import keyring
 
 DATA_PATH = "/data"
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)

@@ -18,7 +18,7 @@ from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.placement import ExistingDaemon, Node
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
 Manifest = Mapping[str, Any]

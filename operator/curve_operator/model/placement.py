@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from curve_operator import names
 from curve_operator.api.cluster_spec import ChunkserverClaimSet, Pool, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
 OS_LABEL = "kubernetes.io/os"

@@ -9,7 +9,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 
 @dataclass(frozen=True)

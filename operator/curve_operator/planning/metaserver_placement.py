@@ -17,7 +17,7 @@ from curve_operator.model.daemon_ids import status_entries
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.placement import ClusterLayout, Node, Slot, claim_slots, zones_of
 from curve_operator.model.settings import ClusterSettings, DiskRequest, MetaserverSettings, NodeRequest
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 
 class _Location(NamedTuple):

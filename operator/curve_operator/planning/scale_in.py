@@ -23,7 +23,7 @@ from curve_operator.model.observed import (
     ready_replicas,
 )
 from curve_operator.model.placement import ExistingDaemon, Slot
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
 
 GRACE_PERIOD = timedelta(minutes=5)

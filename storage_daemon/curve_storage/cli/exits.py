@@ -8,8 +8,9 @@ from collections.abc import Callable
 from rich.console import Console
 from rich.text import Text
 
-from curve_storage import errors, programs
+from curve_storage import errors
 from curve_storage.errors import CurveError
+from curve_storage.startup import programs
 
 _EXIT: tuple[tuple[type[CurveError], int], ...] = (
     (errors.InvalidArgument, 2),

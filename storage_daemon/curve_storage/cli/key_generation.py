@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from curve_storage import keyring
+from curve_storage.crypto import keyring
 from curve_storage.errors import AlreadyExists, CurveError
 from curve_storage.system.atomic_file import fsync_directory, open_private
 

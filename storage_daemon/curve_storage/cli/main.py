@@ -49,7 +49,7 @@ from curve_storage.cli.commands import (
     volume,
     warmup,
 )
-from curve_storage.programs import raise_open_file_limit
+from curve_storage.startup.programs import raise_open_file_limit
 from curve_storage.telemetry import logs
 
 app = typer.Typer(

@@ -11,13 +11,13 @@ from typing import Any, cast
 
 from grpc import aio
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotLeader, Unavailable, all_errors
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import backups_pb2_grpc, mds_pb2, replications_pb2_grpc
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 
 RESERVED_LABEL = "snapshotclone.reserved"
 """The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""

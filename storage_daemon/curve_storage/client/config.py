@@ -13,8 +13,8 @@ from pathlib import Path
 from pydantic import Field
 
 from curve_storage.client import node_certificate
-from curve_storage.config import ConfigModel, TlsFiles, load
 from curve_storage.errors import ConfigError
+from curve_storage.startup.config import ConfigModel, TlsFiles, load
 
 SYSTEM_CONFIG = Path("/etc/curve/client.yaml")
 CONFIG_VARIABLE = "CURVE_CLIENT_CONFIG"

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError
+from curve_storage.startup.config import TlsFiles
 
 DIRECTORY_VARIABLE: Final = "CURVE_NODE_CERTIFICATE_DIR"
 _CURRENT: Final = "current"

@@ -20,7 +20,6 @@ from grpc import aio
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.keepalive import KeepAliveStream
 from curve_storage.coordination.model import Compare, EtcdLease, KeyValue, TxnResult
 from curve_storage.errors import (
@@ -34,6 +33,7 @@ from curve_storage.errors import (
 )
 from curve_storage.rpc.channel import CONNECTION_OPTIONS, read_pem
 from curve_storage.rpc.errors import from_rpc_error
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
 from curve_storage.wire.tls import tls_stamp

@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from curve_storage.backup_series import series_for
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import BLOCK, FILE, ClusterState, Disk, Volume
 from curve_storage.diagnosis.rates import directory_path
 from curve_storage.diagnosis.samples import Scrape
+from curve_storage.model.backup_series import series_for
 
 _MDS_PARTS: Final = (
     "status", "pools", "disks", "replica_sets", "volumes", "trash", "filesystems", "snapshots", "backups", "moves"

@@ -13,7 +13,6 @@ import aiohttp
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.client.backups import BackupClient
-from curve_storage.config import TlsFiles
 from curve_storage.diagnosis import convert
 from curve_storage.diagnosis.assemble import assemble, without_mds
 from curve_storage.diagnosis.kube import Kubernetes
@@ -23,6 +22,7 @@ from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 
 T = TypeVar("T")
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from curve_storage import standby
 from curve_storage.diagnosis import model
 from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.model import standby
+from curve_storage.model.pool_names import machine_of
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.pool_names import machine_of
 from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry.claims import claim_of

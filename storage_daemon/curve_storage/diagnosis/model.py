@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.samples import Scrape, Series
-from curve_storage.health_codes import NOT_EVALUATED
+from curve_storage.model.health_codes import NOT_EVALUATED
 
 BLOCK: Final = "block"
 FILE: Final = "file"

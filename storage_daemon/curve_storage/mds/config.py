@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
-from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
+from curve_storage.startup.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
 from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS, SEGMENT_SIZE, GiB, MiB
 
 

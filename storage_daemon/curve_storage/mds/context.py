@@ -24,7 +24,7 @@ from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
 from curve_storage.mds.view.space_reserve import SpaceReserve
-from curve_storage.pool_names import split_pool_name
+from curve_storage.model.pool_names import split_pool_name
 from curve_storage.units import format_size
 
 MAX_PLAUSIBLE_TIME = 3 << 30

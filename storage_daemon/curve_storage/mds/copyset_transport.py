@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from curve_storage.clock import Clock
-from curve_storage.config import TlsFiles
 from curve_storage.replica_server.cluster_token import ClusterToken
+from curve_storage.startup.config import TlsFiles
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.token import Keyring
 

@@ -16,7 +16,6 @@ from curve_storage.coordination.election import Candidate, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, NotLeader, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.authorization import AuthorizationInterceptor
 from curve_storage.mds.api.backup_locator import BackupLocatorService
 from curve_storage.mds.api.backup_service import MetadataService
@@ -32,6 +31,7 @@ from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.standby import StandbyTables
 from curve_storage.mds.view.cluster_time import ClusterClock
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto.backups_pb2_grpc import add_BackupLocatorServicer_to_server, add_RestoresServicer_to_server
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server

@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state.records import CounterRecord, LevelRecord
 from curve_storage.mds.view.builder import RETIRED
+from curve_storage.model.feature_level import LEVEL
 
 NAME = "level"
 """The name of the scheduler that raises the level."""

@@ -31,7 +31,7 @@ from curve_storage.mds.health_checks.reason import (
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state.records import BLOCK
 from curve_storage.mds.view.builder import RETIRED
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"

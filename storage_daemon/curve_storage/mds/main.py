@@ -13,11 +13,11 @@ from pathlib import Path
 import uvloop
 
 from curve_storage.clock import SystemClock
-from curve_storage.config import load
 from curve_storage.errors import CurveError
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.daemon import MdsDaemon
-from curve_storage.programs import launcher
+from curve_storage.startup.config import load
+from curve_storage.startup.programs import launcher
 from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 

@@ -20,10 +20,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from curve_storage import keyring
-from curve_storage.encryption import KeyWrapper, WrappedKey
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import KeyWrapper, WrappedKey
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import ConfigError, Corruption, FailedPrecondition
-from curve_storage.keyring import Keyring
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import ClusterState, Tables

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import product
 
-from curve_storage import snapshot_space
 from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
@@ -18,6 +17,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import build_view
 from curve_storage.mds.view.model import ClusterView
 from curve_storage.mds.view.reports import OnlineState
+from curve_storage.model import snapshot_space
 from curve_storage.telemetry import claims, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 

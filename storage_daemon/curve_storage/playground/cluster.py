@@ -15,11 +15,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from curve_storage import keyring
 from curve_storage.aio.tasks import gather_all
 from curve_storage.client.backups import BackupClient
-from curve_storage.config import TlsFiles
+from curve_storage.crypto import keyring
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
 from curve_storage.playground.detach import detach_all
@@ -44,11 +44,11 @@ from curve_storage.playground.processes import (
     terminate,
     usage,
 )
-from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
-from curve_storage.programs import check_server_extra
 from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.volumehost_client import volume_host_stub
+from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.programs import check_server_extra
 from curve_storage.units import GiB, format_size
 
 POLL_INTERVAL = 0.1

@@ -13,10 +13,10 @@ from typing import Any
 
 import yaml
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import NotFound, ResourceExhausted
+from curve_storage.model.pool_names import split_pool_name
 from curve_storage.playground.state import PlaygroundState
-from curve_storage.pool_names import split_pool_name
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
 

@@ -467,7 +467,7 @@ class LatestBackup(_message.Message):
     damaged: _builtins.bool
     """Whether that verification has found data that is missing or damaged."""
     series: _builtins.str
-    """Identifies its volume. See curve_storage.backup_series."""
+    """Identifies its volume. See curve_storage.model.backup_series."""
     @_builtins.property
     def backup(self) -> Global___Backup: ...
     def __init__(

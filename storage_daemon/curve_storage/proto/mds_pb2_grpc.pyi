@@ -3,7 +3,7 @@
 isort:skip_file
 The control plane API of the MDS. Timestamps are in milliseconds since 1970, and sizes are in bytes.
 Errors are returned as a gRPC status with trailing metadata (see curve_storage.rpc.errors).
-A `level` field is the highest feature level that the sender supports. See curve_storage.feature_level.
+A `level` field is the highest feature level that the sender supports. See curve_storage.model.feature_level.
 """
 
 from collections import abc as _abc

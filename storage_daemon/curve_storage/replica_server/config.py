@@ -7,9 +7,9 @@ from typing import Final
 
 from pydantic import Field, field_validator
 
-from curve_storage.config import Address, ConfigModel, Size, TlsFiles
 from curve_storage.consensus.config import MAX_SEGMENT_SIZE
-from curve_storage.pool_names import DEFAULT_POOL, POOL_NAME_PATTERN
+from curve_storage.model.pool_names import DEFAULT_POOL, POOL_NAME_PATTERN
+from curve_storage.startup.config import Address, ConfigModel, Size, TlsFiles
 from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 

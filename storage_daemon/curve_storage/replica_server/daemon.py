@@ -19,13 +19,13 @@ from prometheus_client.registry import Collector
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, SystemClock
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import Role
 from curve_storage.consensus.config import MAX_APPLY_ENTRIES, ConsensusConfig, LogConfig, scaled_raft_config
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, FailedPrecondition
-from curve_storage.feature_level import FeatureLevel
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.cluster_clock import ClusterClock
+from curve_storage.model.feature_level import FeatureLevel
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.replica_server.config import DaemonConfig

@@ -17,11 +17,11 @@ from typing import Protocol
 
 import uvloop
 
-from curve_storage.config import load
 from curve_storage.errors import ConfigError, CurveError
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.startup.config import load
 from curve_storage.system import allocator
 from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs

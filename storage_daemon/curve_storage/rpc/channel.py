@@ -7,8 +7,8 @@ from pathlib import Path
 import grpc
 from grpc import aio
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import MiB
 from curve_storage.wire.tls import SERVER_NAME
 

@@ -22,7 +22,6 @@ from grpc import ChannelCredentials, aio
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.config import TlsFiles
 from curve_storage.errors import (
     ConfigError,
     CurveError,
@@ -43,6 +42,7 @@ from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.server import REQUEST_ID_KEY, TIMEOUT_KEY
+from curve_storage.startup.config import TlsFiles
 from curve_storage.telemetry import logs
 from curve_storage.wire.tls import tls_stamp
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import InvalidArgument, NotLeader
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.rpc import caller_identity
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 
 _MARGIN = 0.2
 """Seconds of the caller's deadline that are reserved for returning the reply."""

@@ -19,12 +19,12 @@ import grpc
 from grpc import aio
 
 from curve_storage.aio.tasks import TaskSet, ignore_exception
-from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.anonymous import AnonymousConnections
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
 from curve_storage.rpc.errors import abort, grpc_code, set_status
 from curve_storage.rpc.overload import OverloadDetector
+from curve_storage.startup.config import TlsFiles
 from curve_storage.system.listener import HANDSHAKE_TIMEOUT
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.tls import tls_stamp

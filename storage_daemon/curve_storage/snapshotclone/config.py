@@ -7,11 +7,11 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
-from curve_storage import keyring
-from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
-from curve_storage.encryption import Sealer
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import ConfigError, InvalidArgument
 from curve_storage.objectstore import location, s3_options
+from curve_storage.startup.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
 from curve_storage.units import GiB, MiB
 
 

@@ -14,28 +14,28 @@ from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElec
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.objectstore.location import open_store
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
 from curve_storage.proto.replications_pb2_grpc import add_ReplicationsServicer_to_server
 from curve_storage.rpc.server import create_server, listen
-from curve_storage.snapshotclone import metadata_store
-from curve_storage.snapshotclone.collector import Collector
+from curve_storage.snapshotclone.api.rest_server import RestServer
+from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
-from curve_storage.snapshotclone.context import TermContext
-from curve_storage.snapshotclone.manager import Manager
-from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
-from curve_storage.snapshotclone.metadata_store import MetadataStore
+from curve_storage.snapshotclone.maintenance.collector import Collector
+from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.metrics import BackupMetrics
 from curve_storage.snapshotclone.replication import bucket
 from curve_storage.snapshotclone.replication.manager import ReplicationManager
 from curve_storage.snapshotclone.replication.metrics import ReplicationMetrics
-from curve_storage.snapshotclone.repository import PREFIX, Repository, within
-from curve_storage.snapshotclone.rest_server import RestServer
-from curve_storage.snapshotclone.service import BackupsService, ReplicationsService
-from curve_storage.snapshotclone.supervisor import Supervisor
-from curve_storage.snapshotclone.tasks import TaskTable
+from curve_storage.snapshotclone.state.tasks import TaskTable
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store import metadata_store
+from curve_storage.snapshotclone.store.metadata_store import MetadataStore
+from curve_storage.snapshotclone.store.repository import PREFIX, Repository, within
+from curve_storage.snapshotclone.tasks.manager import Manager
+from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.telemetry.scraped import ScrapeCollector

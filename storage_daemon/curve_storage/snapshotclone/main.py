@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 
 from curve_storage.clock import SystemClock
-from curve_storage.config import load
-from curve_storage.entrypoint import run_daemon
 from curve_storage.errors import CurveError
-from curve_storage.programs import launcher
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
+from curve_storage.startup.config import load
+from curve_storage.startup.entrypoint import run_daemon
+from curve_storage.startup.programs import launcher
 from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs
 

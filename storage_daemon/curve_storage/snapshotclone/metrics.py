@@ -9,9 +9,9 @@ from contextlib import suppress
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import CurveError
-from curve_storage.snapshotclone.catalog import Catalog
-from curve_storage.snapshotclone.context import TermContext
-from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.tasks.catalog import Catalog
 from curve_storage.telemetry import claims, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 

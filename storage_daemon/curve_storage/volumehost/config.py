@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import Field
 
-from curve_storage.config import ConfigModel, Size
+from curve_storage.startup.config import ConfigModel, Size
 from curve_storage.system.headroom import KEEP_FREE
 from curve_storage.units import GiB
 

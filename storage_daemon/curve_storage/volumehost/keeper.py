@@ -32,7 +32,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from curve_storage.programs import launcher
+from curve_storage.startup.programs import launcher
 from curve_storage.volumehost.ipc import packet
 
 _MAX_CLIENTS = 256

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from curve_storage.client.config import ClientConfig, find_config_file
 from curve_storage.clock import SystemClock
-from curve_storage.config import load
 from curve_storage.errors import CurveError
-from curve_storage.programs import launcher
+from curve_storage.startup.config import load
+from curve_storage.startup.programs import launcher
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import owner
 from curve_storage.volumehost.config import VolumeHostConfig

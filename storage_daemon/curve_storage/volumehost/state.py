@@ -17,8 +17,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from curve_storage import sector_size
 from curve_storage.errors import Corruption, NewerVersion
+from curve_storage.model import sector_size
 from curve_storage.system import mirrored_file
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs

@@ -6,11 +6,11 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from curve_storage import sector_size
 from curve_storage.block.attach.device import BlockDevice, FencedDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
+from curve_storage.model import sector_size
 from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.state import StateStore

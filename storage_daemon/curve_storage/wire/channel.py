@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from curve_storage.startup.config import TlsFiles
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import tls_transport

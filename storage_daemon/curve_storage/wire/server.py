@@ -20,7 +20,6 @@ from typing import Any, Final
 import msgspec
 
 from curve_storage.clock import SystemClock
-from curve_storage.config import TlsFiles
 from curve_storage.errors import (
     CurveError,
     Internal,
@@ -31,6 +30,7 @@ from curve_storage.errors import (
     Unavailable,
     Unimplemented,
 )
+from curve_storage.startup.config import TlsFiles
 from curve_storage.system.listener import Listener
 from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs

@@ -10,8 +10,8 @@ import ssl
 from pathlib import Path
 from typing import Literal
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError
+from curve_storage.startup.config import TlsFiles
 
 SERVER_NAME = "curve-server"
 

@@ -19,11 +19,11 @@ from typing import Any
 import uvloop
 
 from curve_storage.clock import SystemClock
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.telemetry import logs
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from curve_storage.clock import SystemClock
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination import candidates
 from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
@@ -20,6 +19,7 @@ from curve_storage.coordination.model import Compare
 from curve_storage.coordination.watch import replay
 from curve_storage.errors import InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.mds.state.etcd_store import EtcdStore
+from curve_storage.startup.config import EtcdConfig
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.ports import free_ports
 

@@ -14,9 +14,9 @@ from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
 from curve_operator.etcd.member_list import directory
 from curve_operator.model.settings import ClusterSettings
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Unavailable
+from curve_storage.startup.config import EtcdConfig
 from tests.support.etcd_cluster import EtcdCluster
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]

@@ -18,7 +18,7 @@ import grpc
 from bench.harness.cluster import issue_certificate
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_storage import keyring
+from curve_storage.crypto import keyring
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.units import GiB

@@ -18,11 +18,11 @@ import msgspec
 import pytest
 import yaml
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, NotFound, NotLeader, Unavailable
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server

@@ -13,17 +13,17 @@ import pytest
 
 from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
-from curve_storage.config import TlsFiles
 from curve_storage.diagnosis.collect import collect_state
 from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.authorization import RULES
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.caller_identity import CallerRole
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
 from curve_storage.wire.tls import SERVER_NAME, build_context
 from curve_storage.wire.token import TokenVerifier

@@ -27,9 +27,9 @@ from curve_operator.kube.client import KubeClient, connect
 from curve_operator.kube.secrets import data
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
-from curve_storage.config import EtcdConfig, TlsFiles
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Unavailable
+from curve_storage.startup.config import EtcdConfig, TlsFiles
 from tests.support.control_plane import ControlPlane
 from tests.support.fake_kubelet import FakeKubelet
 from tests.support.waiting import WaitTimeout

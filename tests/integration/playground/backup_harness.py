@@ -25,13 +25,13 @@ from curve_storage.objectstore.location import open_store
 from curve_storage.playground import Playground
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
-from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
-from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
-from curve_storage.snapshotclone.manager import Manager
-from curve_storage.snapshotclone.repository import PREFIX, Repository
-from curve_storage.snapshotclone.tasks import TargetVolume, Task, TaskTable
+from curve_storage.snapshotclone.maintenance.collector import Collector
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task, TaskTable
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store.repository import PREFIX, Repository
+from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout

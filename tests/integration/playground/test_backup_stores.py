@@ -16,8 +16,8 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError
 from curve_storage.objectstore.api import list_pages
 from curve_storage.objectstore.location import open_store
-from curve_storage.snapshotclone.format import series_of
-from curve_storage.snapshotclone.repository import PREFIX
+from curve_storage.snapshotclone.store.format import series_of
+from curve_storage.snapshotclone.store.repository import PREFIX
 from tests.integration.fs.cluster import KEYS
 from tests.integration.playground.backup_harness import until
 from tests.support.control_plane import program

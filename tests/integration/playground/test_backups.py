@@ -27,9 +27,10 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import DAEMON_MODULES
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
-from curve_storage.snapshotclone import context, service, uploader
-from curve_storage.snapshotclone.repository import Repository
-from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.snapshotclone.api import service
+from curve_storage.snapshotclone.state.tasks import TargetVolume
+from curve_storage.snapshotclone.steps import context, uploader
+from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.telemetry import metrics
 from curve_storage.units import GiB
 from tests.integration.playground.backup_harness import PIECE, Instance, Site, image, ref, until

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from curve_storage import keyring
-from curve_storage.encryption import Sealer
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2
-from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.store import format
 from tests.integration.playground.backup_harness import Site, image, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]

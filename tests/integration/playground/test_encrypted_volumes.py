@@ -26,9 +26,9 @@ from curve_csi.block.node import NodeService
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage import keyring
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
+from curve_storage.crypto import keyring
 from curve_storage.errors import FailedPrecondition
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
 from curve_storage.proto import mds_pb2, snapshots_pb2

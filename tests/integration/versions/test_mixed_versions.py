@@ -23,7 +23,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError, FailedPrecondition
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.playground.layout import DAEMON_MODULES
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB

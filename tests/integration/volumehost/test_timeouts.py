@@ -16,9 +16,9 @@ import pytest
 
 from curve_storage.block.attach import loop
 from curve_storage.clock import SystemClock
-from curve_storage.config import load
 from curve_storage.errors import DeadlineExceeded, InUse, Unavailable
 from curve_storage.fuse import mount
+from curve_storage.startup.config import load
 from curve_storage.system import mountinfo
 from curve_storage.units import MiB
 from curve_storage.volumehost import host as host_module

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
-from curve_storage.encryption import Sealer
-from curve_storage.keyring import Keyring
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
-from curve_storage.snapshotclone import rest_actions
-from curve_storage.snapshotclone.collector import Collector
+from curve_storage.snapshotclone.api import rest_actions
+from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
-from curve_storage.snapshotclone.context import TermContext
-from curve_storage.snapshotclone.manager import Manager
-from curve_storage.snapshotclone.repository import Repository
-from curve_storage.snapshotclone.service import BackupsService
-from curve_storage.snapshotclone.tasks import TargetVolume, Task, TaskTable
+from curve_storage.snapshotclone.maintenance.collector import Collector
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task, TaskTable
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store.repository import Repository
+from curve_storage.snapshotclone.tasks.manager import Manager
+from curve_storage.startup.config import EtcdConfig
 from tests.simulation.cluster.administrator import Administrator
 from tests.simulation.cluster.world import MDS
 from tests.simulation.fs.store import Store

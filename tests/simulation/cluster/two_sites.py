@@ -12,19 +12,19 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.config import EtcdConfig
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
-from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.replication.manager import ReplicationManager
-from curve_storage.snapshotclone.repository import Repository
-from curve_storage.snapshotclone.tasks import TaskTable
+from curve_storage.snapshotclone.state.tasks import TaskTable
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store.repository import Repository
+from curve_storage.startup.config import EtcdConfig
 from tests.simulation.cluster.administrator import Administrator
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import MDS, ClientMachine, StorageMachine, World

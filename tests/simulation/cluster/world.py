@@ -18,8 +18,8 @@ from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.consensus.host.raft_host import RaftHost
+from curve_storage.crypto.keyring import Keyring, with_new_key
 from curve_storage.errors import Corruption, CurveError, DiskFailed
-from curve_storage.keyring import Keyring, with_new_key
 from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.mds.health import CopysetCounts
 from curve_storage.mds.leader_term import LeaderTerm
@@ -240,7 +240,7 @@ class MdsMachine:
             listen=self._address,
             advertise=self._address,
             http=f"{process.name}:6701",
-            etcd=build_module("config", previous=self.previous_build).EtcdConfig(endpoints=[ETCD]),
+            etcd=build_module("startup.config", previous=self.previous_build).EtcdConfig(endpoints=[ETCD]),
             keyring=KEYRING,
             **({"encryption_keys": Path("/master-keys")} if process.world.master_keys else {}),
             heartbeat=model.HeartbeatConfig(unhealthy_after=2.5, offline_after=8.0, grace=3.0),

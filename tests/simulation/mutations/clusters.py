@@ -10,7 +10,6 @@ from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.client.reachability import ReachabilityReporter
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.consensus.host.relocator import Relocator
 from curve_storage.consensus.raft.core import Raft
@@ -19,6 +18,7 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds.restore import inventory as survey
 from curve_storage.mds.topology import metadata_version
+from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import VOLUME

@@ -14,10 +14,10 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import PermissionDenied, Unavailable
 from curve_storage.proto import mds_pb2
-from curve_storage.snapshotclone import context
-from curve_storage.snapshotclone.format import PIECE_BYTES
-from curve_storage.snapshotclone.supervisor import Stall, Supervisor
-from curve_storage.snapshotclone.tasks import Task
+from curve_storage.snapshotclone.state.tasks import Task
+from curve_storage.snapshotclone.steps import context
+from curve_storage.snapshotclone.store.format import PIECE_BYTES
+from curve_storage.snapshotclone.tasks.supervisor import Stall, Supervisor
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService

@@ -9,14 +9,14 @@ import pytest
 
 from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
 from curve_operator.names import STORE_DIRECTORY
-from curve_storage import snapshot_space
 from curve_storage.client.copyset_client import CopysetClient
 from curve_storage.errors import PermissionDenied, SnapshotSpaceFull, Unavailable
 from curve_storage.mds.snapshots import admission
 from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
+from curve_storage.model import snapshot_space
 from curve_storage.proto import backups_pb2, mds_pb2
-from curve_storage.snapshotclone.format import PIECE_BYTES
-from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.snapshotclone.state.tasks import TargetVolume
+from curve_storage.snapshotclone.store.format import PIECE_BYTES
 from curve_storage.units import CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService

@@ -11,7 +11,7 @@ from collections import Counter
 
 import pytest
 
-from curve_storage.encryption import WrappedKey
+from curve_storage.crypto.encryption import WrappedKey
 from curve_storage.mds.state.records import EntryRecord
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.checker import History, LinearizabilityError, Operation, pattern

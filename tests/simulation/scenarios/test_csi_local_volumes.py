@@ -15,7 +15,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots.jobs import Jobs
 from curve_csi.spec.topology import node_key
 from curve_storage.errors import Aborted
-from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.api.service import BackupsService
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios.test_local_volumes import LocalAdministrator, run
 

@@ -20,7 +20,7 @@ from curve_storage.errors import Aborted, AlreadyExists, OutOfRange, SnapshotSpa
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.maintenance import trash
-from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.units import GiB
 from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
 from tests.simulation.fs.store import Store

@@ -30,10 +30,11 @@ from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
-from curve_storage.snapshotclone import context, directory_format, directory_reader, format, uploader
-from curve_storage.snapshotclone.directory_format import Extent
-from curve_storage.snapshotclone.supervisor import Supervisor
-from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps import context, directory_reader, uploader
+from curve_storage.snapshotclone.store import directory_format, format
+from curve_storage.snapshotclone.store.directory_format import Extent
+from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.units import GiB
 from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
 from tests.simulation.fs.store import Store

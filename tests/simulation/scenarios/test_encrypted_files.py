@@ -9,7 +9,8 @@ from functools import partial
 
 import pytest
 
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.admin import fsck, lifecycle, partitions, paths, quotas
 from curve_storage.fs.maintenance.session import open_session
@@ -18,7 +19,6 @@ from curve_storage.fs.protocol.model import INO_BITS, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.snapshots import restore
-from curve_storage.keyring import Keyring
 from curve_storage.mds import health
 from curve_storage.mds.restore.filesystems import reconcile
 from curve_storage.mds.restore.inventory import ClusterInventory

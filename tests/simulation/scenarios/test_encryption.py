@@ -18,15 +18,15 @@ import pytest
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.encryption import KeyWrapper, Sealer
+from curve_storage.crypto.encryption import KeyWrapper, Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
-from curve_storage.keyring import Keyring
 from curve_storage.mds.master_keys import RELOAD_SECONDS
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.proto import mds_pb2
-from curve_storage.snapshotclone.service import BackupsService
-from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.snapshotclone.api.service import BackupsService
+from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 from tests.simulation.cluster.administrator import Administrator, run_scenario

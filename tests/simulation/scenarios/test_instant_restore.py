@@ -29,11 +29,11 @@ from curve_storage.mds.api import restore_service
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
 from curve_storage.proto import backups_pb2, mds_pb2
-from curve_storage.snapshotclone import instant_restore
-from curve_storage.snapshotclone.backup_reader import BackupReader, PageCache
-from curve_storage.snapshotclone.format import PIECE_BYTES, Page, Piece
-from curve_storage.snapshotclone.service import BackupsService
-from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.api.service import BackupsService
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps import instant_restore
+from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, Page, Piece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService

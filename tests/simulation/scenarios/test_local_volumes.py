@@ -16,7 +16,7 @@ from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFoun
 from curve_storage.mds import health
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
-from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from tests.simulation.cluster.administrator import Administrator, run_to_end
 from tests.simulation.cluster.snapshotclone import BackupService

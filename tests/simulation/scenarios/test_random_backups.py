@@ -19,13 +19,14 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import backup_steps, directory_format, format, uploader
-from curve_storage.snapshotclone.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
-from curve_storage.snapshotclone.repository import checkpoint_name
-from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.snapshotclone.state.tasks import TargetVolume
+from curve_storage.snapshotclone.steps import backup_steps, uploader
+from curve_storage.snapshotclone.steps.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
+from curve_storage.snapshotclone.store import directory_format, format
+from curve_storage.snapshotclone.store.repository import checkpoint_name
 from curve_storage.units import BLOCK_SIZE, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.snapshotclone import BackupService

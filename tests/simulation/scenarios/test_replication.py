@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, NoSpace, Unavailable
 from curve_storage.mds.snapshots import registry
 from curve_storage.mds.snapshots.usage import SpaceMeter

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb

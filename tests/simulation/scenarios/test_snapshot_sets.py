@@ -17,12 +17,12 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import barrier, claims
 from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.snapshots.parameters import CONTENT_NAME
-from curve_storage import snapshot_space
 from curve_storage.client.backups import RESERVED_LABEL, reserved_name
 from curve_storage.errors import Aborted, SnapshotSpaceFull
+from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2, snapshots_pb2
-from curve_storage.snapshotclone import context
-from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.api.service import BackupsService
+from curve_storage.snapshotclone.steps import context
 from curve_storage.telemetry.claims import SET_ANNOTATION
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService

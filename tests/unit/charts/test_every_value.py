@@ -24,11 +24,11 @@ from curve_operator.controllers.filesystem import objectserver
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.main import _parser
 from curve_storage.block.chunkserver.config import ChunkServerConfig
-from curve_storage.config import parse
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
+from curve_storage.startup.config import parse
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.support.chart_objects import CHART, merged, objects, rendered
 from tests.support.chart_values import DEFAULTS, cases, render_each, written

@@ -273,7 +273,7 @@ def test_second_cluster_example_shares_no_cluster_scoped_name_with_defaults() ->
 
 
 def test_rendered_volume_host_config_is_valid() -> None:
-    from curve_storage.config import parse
+    from curve_storage.startup.config import parse
     from curve_storage.volumehost.config import VolumeHostConfig
 
     def made(**given: Any) -> tuple[VolumeHostConfig, Any]:

@@ -23,7 +23,6 @@ from curve_storage.cli import connect
 from curve_storage.cli import main as cli
 from curve_storage.cli.lookup import find_mount
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.backup_service import MetadataService
@@ -34,6 +33,7 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.proto import backups_pb2, filesystems_pb2, mds_pb2
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import GiB, MiB, format_quantity, parse_size
 from tests.unit.mds.conftest import MiniCluster
 

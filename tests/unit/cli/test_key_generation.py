@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from curve_storage import keyring
 from curve_storage.cli.key_generation import generate
+from curve_storage.crypto import keyring
 from curve_storage.errors import AlreadyExists, ConfigError, CurveError
 
 

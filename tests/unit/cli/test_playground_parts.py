@@ -115,8 +115,8 @@ def test_ports_are_distinct_and_only_taken_ones_are_replaced() -> None:
 def test_generated_daemon_configs_are_valid_and_consistent(tmp_path: Path) -> None:
     from curve_storage.block.chunkserver.config import ChunkServerConfig
     from curve_storage.client.config import ClientConfig
-    from curve_storage.config import load
     from curve_storage.mds.config import MdsConfig
+    from curve_storage.startup.config import load
     from curve_storage.volumehost.config import VolumeHostConfig
 
     known = state.PlaygroundState(mark="m", disk_size=GiB)

@@ -11,7 +11,7 @@ import tomllib
 from pathlib import Path
 
 from curve_kubectl import main as plugin
-from curve_storage.programs import server_packages
+from curve_storage.startup.programs import server_packages
 from tests.unit.docs.documents import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())

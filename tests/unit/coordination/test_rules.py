@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig, TlsFiles
 from curve_storage.coordination.election import MAX_DOUBT_TTLS, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient, _parse_endpoint, prefix_end
 from curve_storage.coordination.model import EtcdLease, KeyValue, TxnResult
 from curve_storage.errors import Corruption, InvalidArgument, NotLeader, Unavailable
+from curve_storage.startup.config import EtcdConfig, TlsFiles
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from curve_csi.block import volume_id
 from curve_csi.block.snapshots import ids
 from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.pool_names import MAX_POOL_NAME_LENGTH, local_pool_name
+from curve_storage.model.pool_names import MAX_POOL_NAME_LENGTH, local_pool_name
 
 
 @given(number=st.integers(min_value=0, max_value=2**64 - 1))

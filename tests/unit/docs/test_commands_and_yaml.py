@@ -16,8 +16,8 @@ import yaml
 
 from curve_kubectl import main as plugin
 from curve_kubectl import options as plugin_options
-from curve_storage import config
 from curve_storage.cli import main as cli
+from curve_storage.startup import config
 from tests.support.chart_objects import merged
 from tests.unit.docs import documents
 from tests.unit.docs.documents import PAGES, ROOT, Command

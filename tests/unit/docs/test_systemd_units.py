@@ -17,10 +17,10 @@ from pydantic import BaseModel
 
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.client.config import ClientConfig
-from curve_storage.config import load
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.startup.config import load
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
 

@@ -12,9 +12,7 @@ import msgspec
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig
 from curve_storage.errors import NotLeader, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
@@ -24,6 +22,8 @@ from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
+from curve_storage.model.feature_level import LEVEL
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.snapshots import VolumeUsage

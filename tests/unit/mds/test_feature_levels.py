@@ -11,13 +11,13 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
 from curve_storage.mds import feature_level, health
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.mds.view.reports import ServerReport
+from curve_storage.model.feature_level import LEVEL, OLDEST, FeatureLevel
 
 DAY = 86400.0
 NEXT = LEVEL + 1

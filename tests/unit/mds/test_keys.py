@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from curve_storage import keyring
-from curve_storage.encryption import KeyWrapper, Sealer, WrongKey
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import KeyWrapper, Sealer, WrongKey
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Unavailable
-from curve_storage.keyring import Keyring
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.filesystem_service import build_access
 from curve_storage.mds.master_keys import forget_active_key
@@ -23,7 +23,7 @@ from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord, FilesystemRecord, MountRecord
 from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.proto import filesystems_pb2 as pb
-from curve_storage.snapshotclone import backup_steps
+from curve_storage.snapshotclone.steps import backup_steps
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster

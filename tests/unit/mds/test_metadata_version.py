@@ -10,7 +10,6 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.errors import FailedPrecondition, Fenced, NoSpace, Unauthenticated, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.health import evaluate
@@ -18,6 +17,7 @@ from curve_storage.mds.topology.metadata_version import KEPT_TERMS, MetadataMark
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.view.reports import DiskState, ServerReport
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.support.memory_store import MemoryStore

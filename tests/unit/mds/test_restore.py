@@ -23,7 +23,6 @@ from curve_storage.errors import (
     NotLeader,
     Unavailable,
 )
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import feature_level, health
 from curve_storage.mds.restore import filesystems, load_backup, procedure
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
@@ -50,6 +49,7 @@ from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import filesystems_pb2
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, SegmentPart

@@ -11,7 +11,6 @@ import pytest
 from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
 from bench.scale.many_chunkservers import measure
 from bench.scale.simulated_disks import SimulatedPool, nodes
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import copyset_survey, health, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
@@ -20,6 +19,7 @@ from curve_storage.mds.schedulers import copyset_balance, leader_balance, recove
 from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, EntryRecord, SegmentRecord, pack_ids
 from curve_storage.mds.view.builder import PENDING, LazyCopysetViews, build_view, find_suspect_copysets
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
 from tests.support.loop_steps import count_per_step
 

@@ -16,7 +16,7 @@ from curve_storage.mds.state.records import DELETING, SnapshotRecord
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.reports import DiskState
-from curve_storage.snapshot_space import PARAMETER
+from curve_storage.model.snapshot_space import PARAMETER
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, TiB
 from curve_storage.wire.messages import MessageType

@@ -9,8 +9,8 @@ import pytest
 from cryptography import x509
 
 from curve_operator.kube.secrets import data
-from curve_storage.config import load
 from curve_storage.mds.config import MdsConfig
+from curve_storage.startup.config import load
 
 MEMBERS = [f"demo-etcd-{letter}" for letter in "abc"]
 OTHERS = ["demo-admin-tls", "demo-chunkserver-tls", "demo-mds-tls"]

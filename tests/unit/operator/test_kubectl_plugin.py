@@ -19,8 +19,8 @@ from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory
-from curve_storage import keyring
 from curve_storage.cli.main import app as curve
+from curve_storage.crypto import keyring
 from curve_storage.diagnosis import kube, samples
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import CurveError, Unavailable

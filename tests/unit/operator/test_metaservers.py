@@ -14,9 +14,9 @@ from curve_operator.controllers.cluster import deletion, path_conflicts
 from curve_operator.model.actions import CreatePool, Delete
 from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView
 from curve_operator.model.placement import Node
-from curve_storage.config import parse
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.startup.config import parse
 from tests.unit.operator.plan_view import applied
 
 STORAGE = {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}

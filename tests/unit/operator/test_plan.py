@@ -10,7 +10,7 @@ import pytest
 from curve_operator import names
 from curve_operator.model.actions import CreatePool, Delete, SetFinalizers
 from curve_operator.model.observed import NO_MDS, PoolView
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from tests.unit.operator.plan_view import applied
 
 

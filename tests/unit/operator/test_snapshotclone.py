@@ -13,10 +13,10 @@ import pytest
 from curve_operator.controllers.cluster import observe
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.actions import Delete
-from curve_storage.config import load
 from curve_storage.errors import Unavailable
 from curve_storage.proto.backups_pb2 import LocateReply
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.startup.config import load
 
 NAME = "demo-snapshotclone"
 S3 = {"bucket": "b", "path": "/p/", "endpoint": "https://s3", "secretRef": {"name": "keys"}}

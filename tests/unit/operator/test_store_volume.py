@@ -22,9 +22,9 @@ from curve_operator.controllers.filesystem.observed import DELETED, ReportedStat
 from curve_operator.controllers.filesystem.space import WORKER_GRACE
 from curve_operator.model.placement import Node
 from curve_operator.status.events import transitions
-from curve_storage.feature_level import LEVEL
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import SpaceUsage
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.units import GiB
 from tests.support.filesystem_harness import EMPTY, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied

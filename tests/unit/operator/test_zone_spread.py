@@ -12,10 +12,10 @@ from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, Slot, compute_layout
 from curve_storage.clock import ManualClock
-from curve_storage.config import EtcdConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.topology.registry import Registration
+from curve_storage.startup.config import EtcdConfig
 from tests.support.memory_store import MemoryStore
 
 DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]

@@ -15,7 +15,6 @@ import pytest
 from grpc import aio
 from prometheus_client import generate_latest
 
-from curve_storage.config import EtcdConfig, TlsFiles
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import (
     AlreadyExists,
@@ -32,6 +31,7 @@ from curve_storage.rpc.channel import tcp_channel, unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import REQUEST_ID_KEY, create_server, listen
+from curve_storage.startup.config import EtcdConfig, TlsFiles
 from curve_storage.telemetry import logs, metrics
 from tests.support.certificates import Authority
 

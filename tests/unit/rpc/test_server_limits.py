@@ -14,9 +14,9 @@ import grpc
 import pytest
 
 from bench.connection_flood import client_hello, write_certificate
-from curve_storage.config import TlsFiles
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.startup.config import TlsFiles
 from tests.support.idle_connections import idle_connections, is_closed
 
 LIMIT = 16

@@ -11,19 +11,20 @@ from unittest.mock import AsyncMock
 
 from curve_storage.block.client.snapshot_reader import ChunkChange
 from curve_storage.clock import SystemClock
-from curve_storage.config import EtcdConfig
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Corruption
-from curve_storage.keyring import Keyring
 from curve_storage.proto import mds_pb2
-from curve_storage.snapshotclone import backup_steps, format
-from curve_storage.snapshotclone.backup_reader import BackupReader
-from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
-from curve_storage.snapshotclone.context import TaskRun, TermContext
-from curve_storage.snapshotclone.format import PIECE_BYTES, BackupHeader
-from curve_storage.snapshotclone.repository import Repository
-from curve_storage.snapshotclone.tasks import ENDED, Task
+from curve_storage.snapshotclone.maintenance.collector import Collector
+from curve_storage.snapshotclone.state.tasks import ENDED, Task
+from curve_storage.snapshotclone.steps import backup_steps
+from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, BackupHeader
+from curve_storage.snapshotclone.store.repository import Repository
+from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, TiB
 from tests.support.memory_bucket import MemoryBucket
 

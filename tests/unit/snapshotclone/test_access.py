@@ -16,17 +16,17 @@ import pytest
 
 from curve_operator.pki import authority
 from curve_storage.client.backups import BackupClient
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader, PermissionDenied, Unauthenticated
 from curve_storage.proto import backups_pb2, backups_pb2_grpc, replications_pb2, replications_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
-from curve_storage.snapshotclone import rest_server
+from curve_storage.snapshotclone.api import rest_server
+from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService
 from curve_storage.snapshotclone.config import RestConfig
-from curve_storage.snapshotclone.format import BackupHeader
-from curve_storage.snapshotclone.manager import Manager
-from curve_storage.snapshotclone.service import BackupsService, ReplicationsService
-from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.tasks.manager import Manager
+from curve_storage.startup.config import TlsFiles
 from curve_storage.wire.tls import SERVER_NAME
 from tests.support.idle_connections import idle_connections, is_closed
 from tests.support.ports import free_ports

@@ -15,13 +15,14 @@ from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.snapshots.handles import BACKUP_BY_NAME
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.client.backups import name_tag
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import FailedPrecondition, NotFound
-from curve_storage.keyring import Keyring
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import catalog, format, repository
-from curve_storage.snapshotclone.catalog import Catalog
-from curve_storage.snapshotclone.format import BackupHeader, Index
+from curve_storage.snapshotclone.store import format, repository
+from curve_storage.snapshotclone.store.format import BackupHeader, Index
+from curve_storage.snapshotclone.tasks import catalog
+from curve_storage.snapshotclone.tasks.catalog import Catalog
 from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
 
 OTHER_KEYRING = Keyring("other", {"other": b"2" * 32})

@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
-from curve_storage.snapshotclone import backup_steps, collector, repository, uploader
-from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
-from curve_storage.snapshotclone.tasks import ENDED
+from curve_storage.snapshotclone.maintenance import collector
+from curve_storage.snapshotclone.state.tasks import ENDED
+from curve_storage.snapshotclone.steps import backup_steps, uploader
+from curve_storage.snapshotclone.store import repository
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
 from curve_storage.units import MiB
 from tests.unit.snapshotclone.rig import Service, Volume
 

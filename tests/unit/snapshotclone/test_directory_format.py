@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
-from curve_storage.snapshotclone.directory_format import (
+from curve_storage.snapshotclone.store.directory_format import (
     BackupItem,
     Extent,
     ItemDecoder,
@@ -22,7 +22,7 @@ from curve_storage.snapshotclone.directory_format import (
     PageBuilder,
     TreeTotals,
 )
-from curve_storage.snapshotclone.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePiece
+from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePiece
 from curve_storage.units import KiB, MiB
 
 TOP = TreeInode(0, 0, b"", stat.S_IFDIR | 0o755, 1, 2, 3, 4, 5, 4096)

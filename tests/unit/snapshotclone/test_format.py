@@ -11,13 +11,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from curve_storage import encryption, keyring
-from curve_storage.encryption import Cipher, Sealer, WrongKey
+from curve_storage.crypto import encryption, keyring
+from curve_storage.crypto.encryption import Cipher, Sealer, WrongKey
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import ConfigError, Corruption, NewerVersion
-from curve_storage.keyring import Keyring
-from curve_storage.snapshotclone import format
-from curve_storage.snapshotclone.format import PIECE_BYTES, Blob, Content, Index, Page, Piece
-from curve_storage.snapshotclone.volume_steps import nonzero_ranges
+from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, Blob, Content, Index, Page, Piece
 from curve_storage.units import GiB, KiB, MiB, TiB
 from tests.unit.snapshotclone.rig import KEYRING
 

@@ -9,15 +9,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Overloaded, Unavailable
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import context, format, runner
-from curve_storage.snapshotclone.catalog import Catalog
-from curve_storage.snapshotclone.context import TaskRun
-from curve_storage.snapshotclone.format import BackupHeader
-from curve_storage.snapshotclone.runner import TaskRunner
-from curve_storage.snapshotclone.tasks import ENDED, Kind, Task, TaskError
+from curve_storage.snapshotclone.state.tasks import ENDED, Kind, Task, TaskError
+from curve_storage.snapshotclone.steps import context
+from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.tasks import runner
+from curve_storage.snapshotclone.tasks.catalog import Catalog
+from curve_storage.snapshotclone.tasks.runner import TaskRunner
 from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
 
 

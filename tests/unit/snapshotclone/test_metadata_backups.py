@@ -11,14 +11,15 @@ from typing import Any
 
 import pytest
 
-from curve_storage.encryption import Sealer, WrongKey
+from curve_storage.crypto.encryption import Sealer, WrongKey
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound, Unavailable
-from curve_storage.keyring import Keyring
 from curve_storage.proto import mds_pb2, metadata_pb2
-from curve_storage.snapshotclone import metadata_schedule, metadata_store
 from curve_storage.snapshotclone.config import MetadataConfig
-from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
-from curve_storage.snapshotclone.metadata_store import Manifest, MetadataStore
+from curve_storage.snapshotclone.maintenance import metadata_schedule
+from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
+from curve_storage.snapshotclone.store import metadata_store
+from curve_storage.snapshotclone.store.metadata_store import Manifest, MetadataStore
 from tests.support.memory_bucket import MemoryBucket
 from tests.unit.snapshotclone.rig import KEYRING, Service
 

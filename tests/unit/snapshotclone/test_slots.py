@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.snapshotclone import slots
-from curve_storage.snapshotclone.slots import TransferSlots, TransferState
+from curve_storage.snapshotclone.steps import slots
+from curve_storage.snapshotclone.steps.slots import TransferSlots, TransferState
 
 
 @pytest.fixture

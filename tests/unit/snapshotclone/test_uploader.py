@@ -9,14 +9,15 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from curve_storage import keyring
 from curve_storage.aio.pacing import ITEMS_PER_STEP
-from curve_storage.encryption import Sealer, WrongKey
+from curve_storage.crypto import keyring
+from curve_storage.crypto.encryption import Sealer, WrongKey
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
-from curve_storage.keyring import Keyring
-from curve_storage.snapshotclone import backup_steps, context, format, repository, uploader
-from curve_storage.snapshotclone.backup_reader import BackupReader
-from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
+from curve_storage.snapshotclone.steps import backup_steps, context, uploader
+from curve_storage.snapshotclone.store import format, repository
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
 from tests.support.loop_steps import count_per_step
 from tests.unit.snapshotclone.rig import KEYRING, Service, Volume

@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.errors import Unavailable
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import format, repository
+from curve_storage.snapshotclone.store import format, repository
 from tests.unit.snapshotclone.rig import Service, Volume
 from tests.unit.snapshotclone.test_catalog import OTHER_KEYRING, catalog_of, store
 from tests.unit.snapshotclone.test_collector import two_backups

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage import errors
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2
 from tests.support import builds
 from tests.support.builds import Build, next_level_build, previous_build, previous_module
@@ -28,7 +28,7 @@ def test_process_of_the_previous_build_runs_its_own_code() -> None:
 
 
 def test_next_level_build_supports_one_more_level(tmp_path: Path) -> None:
-    script = "from curve_storage.feature_level import LEVEL; print(LEVEL)"
+    script = "from curve_storage.model.feature_level import LEVEL; print(LEVEL)"
     assert run(next_level_build(tmp_path), script) == [str(LEVEL + 1)]
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.config import load
 from curve_storage.errors import ConfigError, Corruption, Fenced, Internal, InUse
+from curve_storage.startup.config import load
 from curve_storage.system import mirrored_file
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.orphans import volume_id_from_mount_point

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, PermissionDenied, Unauthenticated, Unavailable
+from curve_storage.startup.config import TlsFiles
 from curve_storage.wire import server as server_module
 from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.messages import MessageType

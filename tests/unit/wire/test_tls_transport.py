@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.config import TlsFiles
 from curve_storage.errors import Overloaded, Unavailable
+from curve_storage.startup.config import TlsFiles
 from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
 from curve_storage.wire import tls_transport

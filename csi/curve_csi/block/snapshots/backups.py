@@ -9,7 +9,7 @@ from curve_csi.block.snapshots import sets
 from curve_csi.block.volume_id import VolumeId
 from curve_csi.snapshots.backups import Backups
 from curve_storage.client.backups import reserved_name
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 

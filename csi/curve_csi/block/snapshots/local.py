@@ -12,7 +12,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import handles
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import snapshots_pb2 as pb
 

@@ -21,7 +21,7 @@ from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
 from curve_storage.client.backups import STAGING_DIRECTORY
 from curve_storage.errors import Corruption, FailedPrecondition, FullCopyRequired, NotFound, Unavailable
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
 

@@ -15,7 +15,7 @@ from curve_operator.components import chunkserver, dashboard, etcd, mds, metaser
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 

@@ -32,7 +32,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import META_POOL
 from curve_operator.planning import zone_spread
 from curve_operator.status.publisher import NEGATIVE_CONDITIONS, merge_conditions
-from curve_storage.pool_names import DEFAULT_POOL, split_pool_name
+from curve_storage.model.pool_names import DEFAULT_POOL, split_pool_name
 from curve_storage.units import format_size
 
 

@@ -20,7 +20,7 @@ from curve_operator.model.settings import ClusterSettings, PodOptions, options_o
 from curve_operator.planning import manifests, mds_spread
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.system.network import host_of
 from curve_storage.units import parse_size

@@ -15,7 +15,7 @@ from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 
 DELETED = "deleted"
 """The value that replaces the file system ID on an object store's volume before the file system is deleted.

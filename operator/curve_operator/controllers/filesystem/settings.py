@@ -14,7 +14,7 @@ from curve_operator.controllers.cluster.parse_spec import report_pruned_fields, 
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.units import GiB, parse_size
 
 PORT = 6900

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pydantic import Field, field_validator
 
-from curve_storage.config import ConfigModel, Size, as_size
 from curve_storage.replica_server.config import DaemonConfig
+from curve_storage.startup.config import ConfigModel, Size, as_size
 from curve_storage.units import MiB
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
-from curve_storage.programs import launcher
 from curve_storage.replica_server import entrypoint
+from curve_storage.startup.programs import launcher
 from curve_storage.system.collector_pauses import limit_pauses
 
 

@@ -13,7 +13,6 @@ import msgspec
 import typer
 from rich.text import Text
 
-from curve_storage import snapshot_space
 from curve_storage.cli.commands.attach import show_upgraded
 from curve_storage.cli.commands.s3_options import (
     CaFileOption,
@@ -48,6 +47,7 @@ from curve_storage.fs.protocol.model import MAX_INT64, MAX_PARTITIONS, QuotaUsag
 from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.model import snapshot_space
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2

@@ -28,16 +28,16 @@ from curve_storage.client import metadata_backup
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig, load_client_config
-from curve_storage.config import load
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import load
 from curve_storage.units import format_time, parse_size
 
 if TYPE_CHECKING:
-    from curve_storage.snapshotclone.metadata_store import MetadataStore
+    from curve_storage.snapshotclone.store.metadata_store import MetadataStore
 
 app = typer.Typer(help="Back up and restore the cluster's metadata.", no_args_is_help=True)
 
@@ -55,8 +55,8 @@ def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
     # These modules are large, and no other command needs them.
     from curve_storage.objectstore.location import open_store
     from curve_storage.snapshotclone.config import SnapshotCloneConfig
-    from curve_storage.snapshotclone.context import no_store_error
-    from curve_storage.snapshotclone.metadata_store import PREFIX, MetadataStore
+    from curve_storage.snapshotclone.steps.context import no_store_error
+    from curve_storage.snapshotclone.store.metadata_store import PREFIX, MetadataStore
 
     # The service's pods get these two settings from their environment, and neither matters here.
     config = load(SnapshotCloneConfig, path, {"CURVE_NAME": "restore", "CURVE_ADVERTISE": "localhost:1"})

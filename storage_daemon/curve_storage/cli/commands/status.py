@@ -28,7 +28,7 @@ from curve_storage.cli.output import (
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError, Unavailable
-from curve_storage.pool_names import split_pool_name
+from curve_storage.model.pool_names import split_pool_name
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, format_time

@@ -6,10 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
-from curve_storage import sector_size
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
+from curve_storage.model import sector_size
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size

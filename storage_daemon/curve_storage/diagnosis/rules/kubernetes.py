@@ -10,7 +10,7 @@ from curve_storage.diagnosis.catalog import make_finding
 from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernetes, Pod, StorageClass
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
-from curve_storage.pool_names import DEFAULT_POOL
+from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.telemetry.claims import NOT_PRIMARY
 from curve_storage.units import format_size
 

@@ -8,7 +8,7 @@ from curve_storage.diagnosis.catalog import entries, make_finding, remedy
 from curve_storage.diagnosis.model import ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 
 def check_mds(state: ClusterState) -> Iterator[Finding]:

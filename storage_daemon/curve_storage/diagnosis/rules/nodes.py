@@ -9,7 +9,7 @@ from curve_storage.diagnosis.catalog import make_finding
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import ClusterState, Disk
 from curve_storage.diagnosis.report import Finding, format_names
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 
 def check_nodes(state: ClusterState) -> Iterator[Finding]:

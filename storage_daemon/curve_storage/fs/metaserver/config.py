@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from curve_storage.config import Size
-from curve_storage.pool_names import DEFAULT_META_POOL, POOL_NAME_PATTERN
+from curve_storage.model.pool_names import DEFAULT_META_POOL, POOL_NAME_PATTERN
 from curve_storage.replica_server.config import DaemonConfig, LogConfig
+from curve_storage.startup.config import Size
 from curve_storage.units import GiB, MiB
 
 

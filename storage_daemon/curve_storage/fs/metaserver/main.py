@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
-from curve_storage.programs import launcher
 from curve_storage.replica_server import entrypoint
+from curve_storage.startup.programs import launcher
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import Field, field_validator, model_validator
 
-from curve_storage.config import Address, ConfigModel, Size, TlsFiles
+from curve_storage.startup.config import Address, ConfigModel, Size, TlsFiles
 from curve_storage.units import BLOCK_SIZE, MiB
 
 

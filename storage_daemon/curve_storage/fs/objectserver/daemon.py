@@ -12,11 +12,11 @@ from typing import Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.clock import SystemClock
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.fs.objectserver.directory_backend import DirectoryBackend
 from curve_storage.fs.objectserver.failover import FailoverBackend
 from curve_storage.fs.objectserver.service import ObjectService, StorageBackend
+from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics

@@ -24,13 +24,13 @@ from typing import Final
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
 from curve_storage.fs.objectserver.growth import VolumeGrowth
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.relay import RelayStore
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
+from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore, StoreSpace
 from curve_storage.objectstore.protocol import ObjectRequest

@@ -9,11 +9,11 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from curve_storage.config import load
-from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
-from curve_storage.programs import launcher
+from curve_storage.startup.config import load
+from curve_storage.startup.entrypoint import run_daemon
+from curve_storage.startup.programs import launcher
 from curve_storage.telemetry import logs
 
 _IO_THREADS = 32

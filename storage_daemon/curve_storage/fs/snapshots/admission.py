@@ -5,10 +5,10 @@ from __future__ import annotations
 import errno
 import os
 
-from curve_storage import snapshot_space
 from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.requests.snapshots import GetSnapshotSpace
+from curve_storage.model import snapshot_space
 from curve_storage.telemetry import claims
 from curve_storage.units import format_size
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from curve_storage.config import ConfigModel, Size, TlsFiles
 from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD
+from curve_storage.startup.config import ConfigModel, Size, TlsFiles
 from curve_storage.units import MiB
 
 

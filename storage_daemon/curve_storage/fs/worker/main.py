@@ -8,11 +8,11 @@ from pathlib import Path
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.config import load
-from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.daemon import Worker
-from curve_storage.programs import launcher
+from curve_storage.startup.config import load
+from curve_storage.startup.entrypoint import run_daemon
+from curve_storage.startup.programs import launcher
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address

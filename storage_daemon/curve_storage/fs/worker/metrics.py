@@ -9,7 +9,7 @@ from curve_storage.fs.admin.stores import StoreStatus
 from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory, SpaceUsage
 from curve_storage.fs.protocol.requests.space import SpaceReply
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
-from curve_storage.snapshot_space import limit_of
+from curve_storage.model.snapshot_space import limit_of
 from curve_storage.telemetry import claims, metrics
 from curve_storage.telemetry.scraped import printable
 

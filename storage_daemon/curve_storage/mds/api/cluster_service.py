@@ -19,7 +19,7 @@ from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.topology import pool_abandonment
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
 

@@ -6,7 +6,6 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from typing import cast
 
-from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
@@ -31,6 +30,7 @@ from curve_storage.mds.volumes.attachment import attached_by
 from curve_storage.mds.volumes.instant_restores import get_progress
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from curve_storage.config import TlsFiles
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, read_candidates
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Corruption, CurveError, OutOfRange
@@ -17,6 +16,7 @@ from curve_storage.mds.volumes.attachment import check_node
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import backups_pb2_grpc, mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, MiB
 from curve_storage.wire.token import RESTORE, scope
 

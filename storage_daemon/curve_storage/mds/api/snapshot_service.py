@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from curve_storage import sector_size
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import NotFound
 from curve_storage.mds.api import convert
@@ -14,6 +13,7 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
+from curve_storage.model import sector_size
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.proto import snapshots_pb2_grpc as rpc

@@ -16,7 +16,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from curve_storage.encryption import WrappedKey
+from curve_storage.crypto.encryption import WrappedKey
+from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -30,7 +31,6 @@ from curve_storage.errors import (
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
-from curve_storage.keyring import KEY_BYTES
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health_checks.reason import join_truncated
@@ -38,8 +38,8 @@ from curve_storage.mds.state import key_records, restore_findings
 from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
+from curve_storage.model.pool_names import DEFAULT_META_POOL
 from curve_storage.objectstore import location
-from curve_storage.pool_names import DEFAULT_META_POOL
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import scope
 

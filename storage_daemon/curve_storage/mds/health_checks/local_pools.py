@@ -25,7 +25,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import DiskState
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 
 def check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -> Iterable[HealthReason]:

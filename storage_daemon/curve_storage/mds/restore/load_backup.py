@@ -15,7 +15,6 @@ from curve_storage.aio.pacing import batches, split_pairs
 from curve_storage.aio.sharded_dict import ShardedDict
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL, OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import (
     PREFIX,
@@ -28,6 +27,7 @@ from curve_storage.mds.state.records import (
     encode,
 )
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.model.feature_level import LEVEL, OLDEST
 from curve_storage.units import MiB
 
 _MAX_TRANSACTION_BYTES = MiB

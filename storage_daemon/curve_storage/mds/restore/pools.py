@@ -11,7 +11,7 @@ from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecor
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState
-from curve_storage.pool_names import local_pool_name, split_pool_name
+from curve_storage.model.pool_names import local_pool_name, split_pool_name
 
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
@@ -56,6 +55,7 @@ from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.facts import VERSION, VolumeFacts, digest_of
 from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.units import SEGMENT_SIZE
 
 _RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)

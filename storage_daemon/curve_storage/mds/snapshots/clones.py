@@ -14,7 +14,6 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from curve_storage import sector_size, standby
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import AlreadyExists, FailedPrecondition, FullCopyRequired, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
@@ -43,6 +42,7 @@ from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace, check_pool_suits
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import sector_size, standby
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import format_quantity, format_size
 from curve_storage.wire.messages import MessageType, group_id

@@ -17,7 +17,6 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
-from curve_storage import standby
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import (
     AlreadyExists,
@@ -40,6 +39,7 @@ from curve_storage.mds.volumes.cuts import Cut, Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import standby
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
 _FAILOVER_SNAPSHOTS = 4

@@ -9,7 +9,6 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, SnapshotSpaceFull
@@ -20,6 +19,7 @@ from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import Need, tenant_of
 from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, WARNING_MARGIN, SpaceReserve, choose_volumes
+from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, TiB, format_size
 from curve_storage.wire.messages import MessageType, group_id

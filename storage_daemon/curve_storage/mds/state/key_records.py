@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from curve_storage.encryption import WrappedKey
+from curve_storage.crypto.encryption import WrappedKey
 from curve_storage.errors import Corruption
 from curve_storage.mds.state.records import EntryRecord, FilesystemRecord
 

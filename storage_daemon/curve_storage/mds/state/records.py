@@ -18,10 +18,10 @@ from typing import Any
 import crc32c
 import msgspec
 
-from curve_storage.encryption import WrappedKey
+from curve_storage.crypto.encryption import WrappedKey
 from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.feature_level import OLDEST
-from curve_storage.pool_names import is_local_pool, machine_of
+from curve_storage.model.feature_level import OLDEST
+from curve_storage.model.pool_names import is_local_pool, machine_of
 
 ROOT_ID = 1
 TRASH_ID = 2

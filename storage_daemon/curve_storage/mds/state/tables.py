@@ -23,7 +23,6 @@ from curve_storage.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.state.record_repair import repair
 from curve_storage.mds.state.records import (
     DELETING,
@@ -56,6 +55,7 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.segment_table import CopysetKey as CopysetKey
 from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.mds.state.store import MAX_CHANGES, Store
+from curve_storage.model.feature_level import OLDEST
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 K = TypeVar("K")

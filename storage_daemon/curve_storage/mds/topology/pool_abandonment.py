@@ -24,7 +24,7 @@ from curve_storage.mds.topology.pool_deletion import finish_deletion
 from curve_storage.mds.view import local_disks
 from curve_storage.mds.view.builder import READWRITE, RETIRED
 from curve_storage.mds.volumes.namespace import Namespace
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 _POLL_SECONDS = 0.05
 

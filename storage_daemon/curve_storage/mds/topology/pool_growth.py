@@ -24,7 +24,7 @@ from curve_storage.mds.topology import placement
 from curve_storage.mds.view.builder import READWRITE, build_chunkserver_view
 from curve_storage.mds.view.local_disks import may_be_mount_point
 from curve_storage.mds.view.model import ChunkServerView, shares_of
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 MAX_COPYSETS = 100_000
 """The maximum number of copysets in a pool."""

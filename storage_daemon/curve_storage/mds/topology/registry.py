@@ -22,7 +22,6 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.schedulers import copyset_balance
@@ -34,7 +33,8 @@ from curve_storage.mds.topology.pool_growth import MAX_COPYSETS, as_candidates, 
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_chunkserver_view, build_view
 from curve_storage.mds.view.reports import ServerReport
-from curve_storage.pool_names import DEFAULT_META_POOL, DEFAULT_POOL, is_local_pool, split_pool_name
+from curve_storage.model.feature_level import OLDEST
+from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL, is_local_pool, split_pool_name
 
 DEFAULT_REPLICAS = 3
 _SKIPPED_IDS = 1000

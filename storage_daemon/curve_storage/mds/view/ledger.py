@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from curve_storage import snapshot_space
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
 from curve_storage.mds.state.tables import Tables
+from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import claim_of
 from curve_storage.wire.snapshots import VolumeUsage
 

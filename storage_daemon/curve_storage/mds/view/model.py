@@ -14,7 +14,7 @@ from typing import NamedTuple
 from curve_storage.mds.state.records import BLOCK, Place, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import capacity
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import TiB
 
 _PENALTIES_PER_TIER = 4

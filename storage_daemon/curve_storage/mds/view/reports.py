@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
+from curve_storage.model.feature_level import OLDEST
 
 _QUIET_FRACTION = 0.65
 """The fraction of `unhealthy_after` for which an idle chunkserver may skip heartbeats. The rest allows for delay."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.ledger import Need, SpaceLedger
-from curve_storage.snapshot_space import trash_share
+from curve_storage.model.snapshot_space import trash_share
 from curve_storage.units import TiB
 
 MIN_FREE_FRACTION = 0.02

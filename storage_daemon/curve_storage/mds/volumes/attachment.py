@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from curve_storage import standby
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
@@ -28,6 +27,7 @@ from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAt
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import standby
 from curve_storage.wire.token import volume_scope
 
 _MAX_REMEMBERED_HOSTS = 8

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage import sector_size, snapshot_space, standby
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -23,8 +22,9 @@ from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import sector_size, snapshot_space, standby
+from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.pool_names import DEFAULT_POOL, is_local_pool
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
 TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)

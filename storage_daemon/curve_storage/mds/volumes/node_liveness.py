@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from curve_storage import standby
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, MountRecord, SessionRecord
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model import standby
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.objectstore.protocol import address_of
-from curve_storage.pool_names import is_local_pool
 
 
 @dataclass(slots=True)

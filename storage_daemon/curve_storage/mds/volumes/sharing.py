@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool
 
 
 def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, where: str) -> EntryRecord:

@@ -17,13 +17,13 @@ import grpc
 
 from curve_storage import __version__
 from curve_storage.clock import Clock
-from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server.disk.identity import DiskIdentity
 from curve_storage.rpc.channel import blocking_channel
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.startup.config import TlsFiles
 from curve_storage.system import mirrored_file
 from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from curve_storage import __version__
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.disk import identity as identity_file

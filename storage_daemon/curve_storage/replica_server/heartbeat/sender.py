@@ -18,11 +18,11 @@ from typing import Any
 from curve_storage import __version__
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import seconds_to_next_tick
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound
-from curve_storage.feature_level import LEVEL, FeatureLevel
+from curve_storage.model.cluster_clock import ClusterClock
+from curve_storage.model.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk.address_book import AddressBook

@@ -10,14 +10,14 @@ from typing import Final, TypeVar
 
 from curve_storage.aio.pacing import batches
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import AlreadyExists, Corruption, NotFound
 from curve_storage.objectstore.api import DirectoryListingStore
-from curve_storage.snapshotclone.context import TermContext, no_store_error
 from curve_storage.snapshotclone.replication import format, metrics
 from curve_storage.snapshotclone.replication.format import Changes, State
-from curve_storage.snapshotclone.repository import UNREADABLE, list_directory, within
-from curve_storage.snapshotclone.slots import TransferSlots, TransferState
+from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
+from curve_storage.snapshotclone.steps.slots import TransferSlots, TransferState
+from curve_storage.snapshotclone.store.repository import UNREADABLE, list_directory, within
 from curve_storage.units import KiB
 
 T = TypeVar("T")

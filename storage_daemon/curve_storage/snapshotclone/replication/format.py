@@ -10,9 +10,9 @@ import msgspec
 from msgspec import Meta
 
 from curve_storage.client.replications import MAX_DESCRIPTION_BYTES, MAX_GROUP_DESCRIPTION_BYTES, MAX_VOLUMES
-from curve_storage.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption
-from curve_storage.snapshotclone.format import compress, decode, decompress
+from curve_storage.snapshotclone.store.format import compress, decode, decompress
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 T = TypeVar("T")

@@ -9,21 +9,21 @@ from contextlib import asynccontextmanager, suppress
 
 import msgspec
 
-from curve_storage import standby
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, NotLeader, Unavailable
+from curve_storage.model import standby
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone import supervisor
-from curve_storage.snapshotclone.context import TermContext, no_store_error
 from curve_storage.snapshotclone.replication import format, records, status
 from curve_storage.snapshotclone.replication.bucket import Bucket, SharedStore
 from curve_storage.snapshotclone.replication.records import Member, Record, Settings
 from curve_storage.snapshotclone.replication.runner import Runner
 from curve_storage.snapshotclone.replication.transfer import check_keyring
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
-from curve_storage.snapshotclone.volume_steps import get_restore_time
+from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
+from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
+from curve_storage.snapshotclone.tasks import supervisor
 from curve_storage.telemetry import logs
 
 _RECOVERY = "replication-recovery"

@@ -20,8 +20,8 @@ from curve_storage.snapshotclone.replication.format import Damage, Offer, PointI
 from curve_storage.snapshotclone.replication.records import LastPoint
 from curve_storage.snapshotclone.replication.transfer import Transfer
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_use
-from curve_storage.snapshotclone.repository import UNREADABLE
-from curve_storage.snapshotclone.slots import TransferState
+from curve_storage.snapshotclone.steps.slots import TransferState
+from curve_storage.snapshotclone.store.repository import UNREADABLE
 from curve_storage.telemetry import logs
 
 STANDBY_POLL_SECONDS = 3.0

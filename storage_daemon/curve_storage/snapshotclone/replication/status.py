@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from curve_storage import sector_size
+from curve_storage.model import sector_size
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone.format import printable
 from curve_storage.snapshotclone.replication import decide
 from curve_storage.snapshotclone.replication.runner import Runner
 from curve_storage.snapshotclone.replication.volumes import is_in_use
+from curve_storage.snapshotclone.store.format import printable
 from curve_storage.units import format_size
 
 _ROLES = {"primary": pb.ROLE_PRIMARY, "standby": pb.ROLE_STANDBY}

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NotFound
 from curve_storage.proto.snapshots_pb2 import Snapshot
-from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.replication import blocks, format
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.decide import Send
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.volumes import EMPTY, LocalVolumes, Point, make_partial
-from curve_storage.snapshotclone.repository import UNREADABLE
-from curve_storage.snapshotclone.slots import TransferState
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.steps.slots import TransferState
+from curve_storage.snapshotclone.store.repository import UNREADABLE
 
 OBJECTS_PER_MARK = 64
 """A standby records its progress after this many objects, so a crash repeats no more than these."""

@@ -1,7 +1,7 @@
 """The volumes and points of a replication at this site. Every operation can be repeated after an interruption.
 
 A point is a group of snapshots with a label. What a standby volume contains is recorded in the name of its holder (see
-`curve_storage.standby`), as one of:
+`curve_storage.model.standby`), as one of:
 
 - a point, or `empty`: exactly that.
 - `OFFER+OFFSET+NONCE`: the offer's base, with all of its changes before the offset and possibly some later ones.
@@ -25,23 +25,23 @@ from datetime import UTC, datetime
 import msgspec
 from msgspec.structs import replace
 
-from curve_storage import sector_size, standby
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import FailedPrecondition, NoSpace, NotFound, Unavailable
-from curve_storage.pool_names import is_local_pool
+from curve_storage.model import sector_size, standby
+from curve_storage.model.pool_names import is_local_pool
+from curve_storage.model.standby import POINT_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
-from curve_storage.snapshotclone import supervisor
-from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.replication import blocks, records
 from curve_storage.snapshotclone.replication.format import OfferedVolume, PointId
 from curve_storage.snapshotclone.replication.records import VOLUME_LABEL, Member, Record
-from curve_storage.snapshotclone.volume_steps import get_restore_time
-from curve_storage.standby import POINT_LABEL
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
+from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
+from curve_storage.snapshotclone.tasks import supervisor
 from curve_storage.units import CHUNK_SIZE
 
 EMPTY = "empty"

@@ -8,11 +8,11 @@ import pytest
 import yaml
 
 from curve_storage.block.chunkserver.config import ChunkServerConfig
-from curve_storage.config import load
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import ConfigError
+from curve_storage.startup.config import load
 from curve_storage.units import MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 

@@ -18,7 +18,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.consensus.wal import writer
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed, FailedPrecondition, NotLeader
-from curve_storage.feature_level import LEVEL
+from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server import entrypoint
 from curve_storage.replica_server.daemon import ReplicaDaemon

@@ -14,10 +14,10 @@ import pytest
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.clock import ManualClock
-from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import Membership
 from curve_storage.errors import DiskFailed, Unavailable
-from curve_storage.feature_level import LEVEL, FeatureLevel
+from curve_storage.model.cluster_clock import ClusterClock
+from curve_storage.model.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server import copysets
 from curve_storage.replica_server.disk.address_book import AddressBook

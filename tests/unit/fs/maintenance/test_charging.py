@@ -8,7 +8,6 @@ import stat
 
 import pytest
 
-from curve_storage import snapshot_space
 from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
 from curve_storage.fs.client import write_budget
@@ -26,6 +25,7 @@ from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, R
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, SetTrashRetention
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.fs.snapshots.restore import Target
+from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import labels_for
 from curve_storage.units import KiB, MiB
 from tests.unit.fs.maintenance.conftest import Maintenance

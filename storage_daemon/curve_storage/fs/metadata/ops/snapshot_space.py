@@ -10,7 +10,7 @@ from curve_storage.fs.metadata.ops.trash_shares import tenant_of
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.fs.protocol.requests.snapshots import SnapshotSpaceReply
-from curve_storage.snapshot_space import limit_of
+from curve_storage.model.snapshot_space import limit_of
 
 
 def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:

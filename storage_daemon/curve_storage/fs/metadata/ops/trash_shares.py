@@ -19,7 +19,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, SpaceUsage, TenantTrash, TrashEntry
-from curve_storage.snapshot_space import trash_share
+from curve_storage.model.snapshot_space import trash_share
 from curve_storage.telemetry import claims
 from curve_storage.units import GiB
 

@@ -1,0 +1,218 @@
+"""The constructions that use the master keys, without I/O. See docs/development/formats.md.
+
+`KeyWrapper` protects the data keys with which clients encrypt. `Sealer` encrypts and authenticates backups.
+
+Without a keyring, sealed data takes the same form and size, but stays readable, and its tags only detect damage.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+
+from curve_storage.crypto.keyring import KEY_BYTES, MAX_NAME_LENGTH, Keyring
+from curve_storage.errors import Corruption, FailedPrecondition, NewerVersion
+
+VERSION: Final = 1
+TAG_BYTES: Final = 16
+CHECKSUM_BYTES: Final = 32
+MAGIC: Final = b"CURVEENC"
+_HEADER: Final = struct.Struct(f"<8sI{MAX_NAME_LENGTH}s8s32s")
+_ZERO_NONCE: Final = bytes(12)
+_PLAIN_KEY: Final = bytes(KEY_BYTES)
+_ADD_KEY: Final = "Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName"
+
+
+class WrongKey(FailedPrecondition):
+    """The keyring does not allow reading the data. Unlike with `Corruption`, the data may be intact."""
+
+
+class Cipher:
+    """AES-256-GCM under one key. If `encrypts` is false, it leaves data as it is and only appends a tag (GMAC)."""
+
+    def __init__(self, key: bytes, *, encrypts: bool) -> None:
+        self._gcm = AESGCM(key)
+        self._encrypts = encrypts
+
+    def seal(self, nonce: bytes, data: bytes, associated: bytes = b"") -> bytes:
+        """Return `data`, encrypted if `encrypts` is true, followed by its authentication tag.
+
+        The nonce has 12 bytes, and must never be used again with this key.
+        """
+        if self._encrypts:
+            return self._gcm.encrypt(nonce, data, associated)
+        return data + self._gcm.encrypt(nonce, b"", associated + data)
+
+    def unseal(self, nonce: bytes, sealed: bytes, associated: bytes = b"") -> bytes:
+        """Verify and decrypt the output of `seal`, and return the data. Raise Corruption if the tag is wrong."""
+        try:
+            if self._encrypts:
+                return self._gcm.decrypt(nonce, sealed, associated)
+            data = sealed[:-TAG_BYTES]
+            self._gcm.decrypt(nonce, sealed[-TAG_BYTES:], associated + data)
+        except InvalidTag:
+            raise Corruption("the data fails authentication, so it was damaged, changed or exchanged") from None
+        return data
+
+
+@dataclass(frozen=True)
+class Sealer:
+    """Encrypts and authenticates backup data as envelopes that name their master key, and decrypts them.
+
+    Without a keyring, envelopes are plain: they are not encrypted, and their tags only detect damage.
+
+    Attributes:
+        allow_plain: Whether to open plain envelopes although there is a keyring. Anybody can forge those.
+    """
+
+    keyring: Keyring | None = None
+    allow_plain: bool = False
+
+    @property
+    def active_key(self) -> str:
+        """The name of the master key that encrypts new backup data, or an empty string if there is no keyring."""
+        return self.keyring.active if self.keyring else ""
+
+    def seal(self, message: bytes, purpose: bytes) -> bytes:
+        """Encrypt and authenticate a message, and return it with a header that names the master key (an envelope).
+
+        Without a keyring, it is not encrypted. It opens only for the same `purpose`, such as the name of its object.
+        """
+        master = self.keyring.keys[self.active_key] if self.keyring else _PLAIN_KEY
+        salt = secrets.token_bytes(32)
+        header = _HEADER.pack(MAGIC, VERSION, self.active_key.encode(), _fingerprint(master), salt)
+        cipher = Cipher(_derive(master, salt, b"curve envelope"), encrypts=self.keyring is not None)
+        envelope = header + cipher.seal(_ZERO_NONCE, message, header + purpose)
+        return envelope + hashlib.sha256(envelope).digest()
+
+    def unseal(self, envelope: bytes, purpose: bytes) -> tuple[bytes, str]:
+        """Verify and decrypt the output of `seal` (an envelope), and return the message and its key's present name.
+
+        The name is empty if the envelope is plain, that is, not encrypted.
+
+        Raises:
+            Corruption: The envelope is damaged or forged, or was made for another purpose.
+            NewerVersion: It has a newer format.
+            WrongKey: The keyring lacks its key, or it is plain and that is not allowed.
+        """
+        body, checksum = envelope[:-CHECKSUM_BYTES], envelope[-CHECKSUM_BYTES:]
+        if len(body) < _HEADER.size or not body.startswith(MAGIC) or hashlib.sha256(body).digest() != checksum:
+            raise Corruption("the checksum does not match")
+        _, version, padded, fingerprint, salt = _HEADER.unpack_from(body)
+        if version > VERSION:
+            raise NewerVersion(f"the data has format {version}, which is newer than this release", todo="Upgrade Curve")
+        name = padded.rstrip(b"\0").decode(errors="replace")
+        if name and self.keyring:
+            # Merging two keyrings may have renamed the key.
+            names = [each for each, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
+            name = names[0] if names and name not in names else name
+        master = self._find_key(name)
+        if name and fingerprint != _fingerprint(master):
+            raise WrongKey(
+                f"the data is encrypted with a key named {name!r} that differs from the one in the keyring",
+                todo="Use the keyring of the cluster that wrote it",
+            )
+        cipher = Cipher(_derive(master, salt, b"curve envelope"), encrypts=bool(name))
+        return cipher.unseal(_ZERO_NONCE, body[_HEADER.size :], body[: _HEADER.size] + purpose), name
+
+    def _find_key(self, name: str) -> bytes:
+        if not name and self.keyring and not self.allow_plain:
+            raise WrongKey(
+                "the data is not encrypted, so anybody who can write to the store may have forged it",
+                todo="If you trust it, set spec.encryption.allowPlainBackups of the CurveCluster, or "
+                "`allow_plain_backups` in the service's configuration",
+            )
+        if not name:
+            return _PLAIN_KEY
+        if self.keyring is None or name not in self.keyring.keys:
+            raise WrongKey(
+                f"the data is encrypted with the key {name!r}, which is not in the keyring",
+                todo=_ADD_KEY,
+            )
+        return self.keyring.keys[name]
+
+
+class WrappedKey(msgspec.Struct, frozen=True):
+    """A data key that is encrypted with a master key. It is not secret.
+
+    Attributes:
+        master: The name that the master key had. `fingerprint` identifies that key.
+        previous: The hexadecimal fingerprint of the master key before the last rotation, until all copies of this
+            record are replaced.
+    """
+
+    master: str
+    fingerprint: bytes
+    ciphertext: bytes
+    previous: str = ""
+
+
+class KeyWrapper:
+    """Wraps and unwraps data keys with AES key wrap (RFC 3394).
+
+    A master key is found by its fingerprint, so two keyrings that use the same names can be merged under new names.
+    """
+
+    def __init__(self, keyring: Keyring | None) -> None:
+        keys = keyring.keys if keyring else {}
+        self.active = keyring.active if keyring else ""
+        self._fingerprints = {name: _fingerprint(key) for name, key in keys.items()}
+        # If a key has several names, the active one comes last and prevails.
+        self._names = {self._fingerprints[name]: name for name in sorted(keys, key=self.active.__eq__)}
+        self._wrapping_keys = {name: _derive(key, b"", b"curve key wrap") for name, key in keys.items()}
+
+    @property
+    def names(self) -> list[str]:
+        return sorted(self._fingerprints)
+
+    def fingerprint(self, name: str) -> str:
+        """Return the public value that identifies a master key of the keyring under any name, in hexadecimal."""
+        return self._fingerprints[name].hex()
+
+    def find_master(self, wrapped: WrappedKey) -> str:
+        """Return the name under which the keyring has the master key of `wrapped`, or "" if it lacks that key."""
+        return self._names.get(wrapped.fingerprint, "")
+
+    def wrap(self, data_key: bytes) -> WrappedKey:
+        """Encrypt a data key with the active master key, which must exist."""
+        ciphertext = aes_key_wrap(self._wrapping_keys[self.active], data_key)
+        return WrappedKey(self.active, self._fingerprints[self.active], ciphertext)
+
+    def unwrap(self, wrapped: WrappedKey, where: str) -> bytes:
+        """Return the data key of the object `where`. Raise WrongKey, which names the master key, if that is missing."""
+        if not (name := self.find_master(wrapped)):
+            is_replaced = wrapped.master in self._fingerprints
+            raise WrongKey(
+                f"cannot decrypt it: it needs the key {wrapped.master!r}, "
+                + ("but the keyring has a different key of that name" if is_replaced else "which is not in the keyring")
+                + ". Its data is intact",
+                where=where,
+                todo=_ADD_KEY,
+            )
+        try:
+            return aes_key_unwrap(self._wrapping_keys[name], wrapped.ciphertext)
+        except InvalidUnwrap:
+            raise Corruption(
+                f"its data key fails authentication with the key {name!r}",
+                where=where,
+                todo="Check who can write to etcd, and restore the metadata: curve metadata restore",
+            ) from None
+
+
+def _derive(master: bytes, salt: bytes, use: bytes) -> bytes:
+    return HKDF(SHA256(), KEY_BYTES, salt, use).derive(master)
+
+
+def _fingerprint(master: bytes) -> bytes:
+    """Return a public value that tells a wrong key from damaged data."""
+    return _derive(master, b"", b"curve key fingerprint")[:8]

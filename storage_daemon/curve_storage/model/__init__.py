@@ -1,0 +1,11 @@
+"""The types and rules on which several components must agree, without I/O.
+
+- `backup_series`: the identity of a volume in the backup store.
+- `cluster_clock`: the time of the cluster, which decides when tokens expire.
+- `feature_level`: the features that all daemons of a cluster support.
+- `health_codes`: the health reasons that clients of the MDS treat specially.
+- `pool_names`: the names of pools, including local ones.
+- `sector_size`: the sector size of a volume.
+- `snapshot_space`: the limits on snapshots and on the trash.
+- `standby`: how a replication keeps nodes away from its standby volumes.
+"""

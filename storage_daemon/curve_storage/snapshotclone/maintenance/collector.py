@@ -1,0 +1,321 @@
+"""The daily pass over the backup store, which deletes unused objects and verifies a share of the others.
+
+An object is deleted only if two consecutive passes have found it unused. The time between them is counted with the
+monotonic clock and stored in etcd, so neither a wrong clock nor a restart can shorten it. A pass handles one series at
+a time, which is the set of objects that the backups of one volume share, and so needs memory only for those.
+
+Nothing is deleted from a series if one of its indexes cannot be read, if the parent of a running backup was deleted, or
+if the series belongs to another cluster and has changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.errors import CurveError, NotFound, NotLeader
+from curve_storage.snapshotclone.state.tasks import Task
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader, Index
+from curve_storage.snapshotclone.store.repository import (
+    DAMAGED,
+    MARKS,
+    UNREADABLE,
+    backups_among,
+    checkpoint_name,
+    is_written_by,
+    pack_name,
+)
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import MiB
+
+MIN_VERIFICATION_PASSES = 30
+"""The passes over which the verification of all data is spread, unless the daily limit requires more."""
+_STATE_NAME = "collector"
+_TICKS_PER_INTERVAL = 144
+_RETRY_SECONDS = 60.0
+_MAX_MARKED_OBJECTS = 250_000
+_MAX_MARKS_BYTES = 32 * MiB
+
+_deleted = metrics.counter("curve_snapshotclone_collected_bytes_total", "Unused backup data that was deleted")
+_errors = metrics.counter(
+    "curve_snapshotclone_collector_errors_total", "Times that the unused backup data of a volume could not be deleted"
+)
+_stored = metrics.gauge("curve_snapshotclone_stored_bytes", "The size of all backup data at the collector's last pass")
+_cycle = metrics.gauge(
+    "curve_snapshotclone_verification_cycle_seconds", "The time that the verification of all backup data takes"
+)
+log = logs.get("snapshotclone")
+
+
+class CollectorState(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of the passes that delete unused backup data and verify the rest, as stored in etcd.
+
+    A series is the set of objects that the backups of one volume share.
+
+    Attributes:
+        previous: The random ID of the last complete pass.
+        current: The ID of the pass in progress, if there is one.
+        waited: The seconds that active instances have counted since the last pass ended.
+        cursor: The last series that the current pass has handled.
+        position: The start of the range of packs that this pass verifies. Their hashes are scaled to [0, 1).
+        stored_bytes: The size of all series in the last pass.
+        seen_bytes: The size of the series up to `cursor`.
+    """
+
+    previous: str = ""
+    current: str = ""
+    waited: float = 0.0
+    cursor: str = ""
+    position: float = 0.0
+    stored_bytes: int = 0
+    seen_bytes: int = 0
+
+
+class Marks(msgspec.Struct, frozen=True):
+    """What one garbage collection pass has found among the backup objects of one volume.
+
+    Attributes:
+        unused: The names of the objects that no complete backup and no running backup of this cluster uses.
+        fingerprint: A hash of the names and sizes of everything that backups have written.
+    """
+
+    unused: list[str]
+    fingerprint: bytes
+
+
+def deletable(earlier: Marks, now: Marks, *, is_own: bool) -> set[str]:
+    """Return the backup objects of a volume that may be deleted, because two consecutive passes found them unused.
+
+    A new backup shares only the objects of an existing one, so an unused object stays unused. If the volume belongs to
+    another cluster (`is_own` is false), its running backups are unknown, so nothing is deleted if its objects have
+    changed between the passes.
+    """
+    return set(earlier.unused).intersection(now.unused) if is_own or earlier.fingerprint == now.fingerprint else set()
+
+
+@dataclass
+class _Usage:
+    """What the backups of a series use.
+
+    Attributes:
+        backups: When each readable backup was taken, by its ID.
+        indexes: The packs and keys of all readable backups, merged separately for encrypted and for plain ones.
+        unreadable: Why the list of packs may be incomplete.
+    """
+
+    backups: dict[str, int] = field(default_factory=dict)
+    clusters: set[str] = field(default_factory=set)
+    indexes: dict[bool, Index] = field(default_factory=dict)
+    unreadable: CurveError | None = None
+
+    def add(self, index: Index) -> None:
+        header = index.header
+        self.backups[header.id] = header.created_ms
+        self.clusters.add(header.cluster_id)
+        merged = self.indexes.setdefault(bool(header.key), Index(BackupHeader(id=header.id, key=header.key)))
+        merged.keys |= index.keys
+        merged.packs |= index.packs
+
+
+class Collector:
+    """Deletes unused backup data and verifies the rest, for as long as this instance is active."""
+
+    def __init__(self, context: TermContext) -> None:
+        self._context = context
+        self._repository = context.repository
+        self._unwritten: dict[tuple[str, str], Marks] = {}
+        """The marks that the store has refused, by pass and series. A full store must be able to get space again."""
+
+    async def run(self) -> None:
+        """Delete unused backup data and verify part of the rest at the configured interval, until cancelled."""
+        interval = self._context.config.collector_interval
+        while True:
+            try:
+                state = await self._load()
+                _stored.set(state.stored_bytes)
+                _cycle.set(interval / self._verified_share(state))
+                while not state.current and state.waited < interval:
+                    await asyncio.sleep(tick := max(min(1.0, interval), interval / _TICKS_PER_INTERVAL))
+                    state = await self._save(state, waited=state.waited + tick)
+                await self.run_pass()
+            except CurveError as error:
+                log.warning("failed to delete unused backup data and verify the rest; will retry", error=str(error))
+                await asyncio.sleep(min(interval, _RETRY_SECONDS))
+
+    async def run_pass(self) -> None:
+        """Go through the backups of all volumes once, deleting unused objects and verifying a share of the others.
+
+        An interrupted pass is continued. Raises CurveError if the store, etcd or the MDS is down.
+        """
+        state, repository = await self._load(), self._repository
+        if not state.current:
+            state = await self._save(state, current=secrets.token_hex(8))
+        cluster_id = await self._context.get_cluster_id()
+        await repository.list_ids()
+        while (series := await repository.next_series(state.cursor)) is not None:
+            size = 0
+            try:
+                objects = await repository.list_objects(series)
+                size = sum(objects.values())
+                await self._visit(series, objects, state, cluster_id)
+            except NotLeader:
+                raise
+            except CurveError as error:
+                # An outage interrupts the pass, but a fault of one series must not keep it from the others.
+                await repository.check_listing()
+                _errors.inc()
+                log.warning("cannot delete the unused backup data of a volume", series=series, error=str(error))
+            state = await self._save(state, cursor=series, seen_bytes=state.seen_bytes + size)
+        await self._context.verifications.forget_others(repository.known.by_series)
+        self._unwritten = {key: marks for key, marks in self._unwritten.items() if key[0] == state.current}
+        position = (state.position + self._verified_share(state)) % 1
+        await self._save(CollectorState(previous=state.current, position=position, stored_bytes=state.seen_bytes))
+        log.info(
+            "finished deleting unused backup data and verifying a share of the rest", stored_bytes=state.seen_bytes
+        )
+
+    async def _visit(self, series: str, objects: dict[str, int], state: CollectorState, cluster_id: str) -> None:
+        running = self._list_running(series)
+        usage = await self._read_usage(series, backups_among(series, objects).union(running))
+        running |= self._list_running(series)
+        failure = usage.unreadable
+        # Only its parent's index tells which packs a running backup shares.
+        if failure is None and all(usage.backups.keys() >= set(task.parents) for task in running.values()):
+            try:
+                await self._collect(series, objects, state, usage, running, is_own=cluster_id in usage.clusters)
+            except CurveError as error:
+                failure = error
+        # Credentials that may not delete are no reason to stop verifying.
+        damaged: set[bytes] = set()
+        for index in usage.indexes.values():
+            damaged |= await self._verify(series, objects, state, index)
+        await self._record(series, usage, damaged)
+        if failure is not None:
+            raise failure
+
+    async def _record(self, series: str, usage: _Usage, damaged_packs: set[bytes]) -> None:
+        """Store the result of a verification. The indexes were merged, so they are read again if there is damage."""
+        damaged = []
+        for backup_id in usage.backups if damaged_packs else ():
+            with suppress(NotFound):
+                if not damaged_packs.isdisjoint((await self._repository.read_index(backup_id)).packs):
+                    damaged.append(backup_id)
+        now_ms = int(self._context.clock.wall() * 1000)
+        await self._context.verifications.record_pass(series, now_ms, usage.backups, damaged)
+
+    def _list_running(self, series: str) -> dict[str, Task]:
+        running = (task for task in self._context.table.tasks.values() if task.kind == "backup" and not task.ended)
+        return {task.id: task for task in running if format.series_of(task.id) == series}
+
+    async def _read_usage(self, series: str, begun: Collection[str]) -> _Usage:
+        """Read the indexes that are listed, and ask for those of the other backups that are known to have begun."""
+        usage, listed = _Usage(), await self._repository.list_ids(series)
+        for backup_id in sorted(listed.union(begun)):
+            try:
+                usage.add(await self._repository.read_index(backup_id))
+            except NotFound as error:
+                if backup_id in listed and backup_id in await self._repository.list_ids(series):
+                    usage.unreadable = error
+            except UNREADABLE as error:
+                usage.unreadable = error
+        # A volume whose backups all fail must get its space back too.
+        for backup_id in sorted(begun):
+            if not (usage.clusters or usage.unreadable) and (
+                partial := await self._repository.read_checkpoint(backup_id)
+            ):
+                usage.clusters.add(partial.header.cluster_id)
+        return usage
+
+    async def _collect(
+        self,
+        series: str,
+        objects: Mapping[str, int],
+        state: CollectorState,
+        usage: _Usage,
+        running: Collection[str],
+        *,
+        is_own: bool,
+    ) -> None:
+        own_marks = MARKS + state.previous, MARKS + state.current
+        used = {*map(checkpoint_name, usage.backups), *own_marks}
+        for index in usage.indexes.values():
+            used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
+        for backup_id in running:
+            used |= {name async for name in cooperatively(objects) if is_written_by(name, backup_id)}
+        unused = [name async for name in cooperatively(objects) if name.removeprefix(DAMAGED) not in used]
+        now = Marks(unused, await _fingerprint(objects))
+        earlier = await self._read_marks(series, state.previous, objects)
+        if garbage := deletable(earlier, now, is_own=is_own) if earlier else set():
+            await self._context.table.confirm_leadership()
+            await self._repository.delete_objects(series, sorted(garbage))
+            _deleted.inc(sum(objects[name] for name in garbage))
+            left = {name: size async for name, size in cooperatively(objects.items()) if name not in garbage}
+            now = Marks([name for name in unused if name in left], await _fingerprint(left))
+        if obsolete := [name for name in own_marks if name in objects]:
+            await self._repository.delete_objects(series, obsolete)
+        if now.unused:
+            now = replace(now, unused=now.unused[:_MAX_MARKED_OBJECTS])
+            try:
+                await self._repository.write_sealed(series, MARKS + state.current, msgspec.msgpack.encode(now))
+            except CurveError:
+                self._unwritten[state.current, series] = now
+
+    async def _read_marks(self, series: str, pass_id: str, objects: Mapping[str, int]) -> Marks | None:
+        if MARKS + pass_id in objects:
+            with suppress(NotFound, *UNREADABLE):
+                data = await self._repository.read_sealed(series, MARKS + pass_id, _MAX_MARKS_BYTES)
+                return format.decode(data, Marks)
+        return self._unwritten.get((pass_id, series))
+
+    def _verified_share(self, state: CollectorState) -> float:
+        limit = self._context.config.verified_bytes_per_day
+        return min(1 / MIN_VERIFICATION_PASSES, limit / max(1, state.stored_bytes))
+
+    async def _verify(self, series: str, objects: Mapping[str, int], state: CollectorState, index: Index) -> set[bytes]:
+        """Read this pass's share of the packs and those that seem to be missing or damaged, and return the bad ones.
+
+        Damage is thus reported by every pass, for as long as a backup uses the pack.
+        """
+        context, share = self._context, self._verified_share(state)
+        suspect = await self._repository.find_unusable(index, objects)
+        # The first pass does not know the size of the store, and so cannot choose a share that keeps to the limit.
+        if not state.stored_bytes and state.seen_bytes * share > context.config.verified_bytes_per_day:
+            share = 0
+        damaged = set()
+        async for pack, length in cooperatively(index.packs.items()):
+            place = int.from_bytes(hashlib.sha256(pack).digest()[:6]) / (1 << 48)
+            if pack in suspect or (place - state.position) % 1 < share:
+                await asyncio.sleep(context.rate_limit.take(length, context.clock.monotonic()))
+                if not await self._repository.verify_pack(index, pack):
+                    damaged.add(pack)
+                elif DAMAGED + pack_name(pack) in objects:
+                    # Somebody has recovered the pack, or the store was wrong about it for a while.
+                    with suppress(CurveError):
+                        await self._repository.delete_objects(series, [DAMAGED + pack_name(pack)])
+        return damaged
+
+    async def _load(self) -> CollectorState:
+        return await self._context.table.read_state(_STATE_NAME, CollectorState) or CollectorState()
+
+    async def _save(self, state: CollectorState, **changes: object) -> CollectorState:
+        state = replace(state, **changes)
+        await self._context.table.write_state(_STATE_NAME, state)
+        return state
+
+
+async def _fingerprint(objects: Mapping[str, int]) -> bytes:
+    total = 0
+    async for name, size in cooperatively(objects.items()):
+        if not name.startswith((MARKS, DAMAGED)):
+            total ^= int.from_bytes(hashlib.sha256(f"{name} {size}".encode()).digest())
+    return total.to_bytes(32)

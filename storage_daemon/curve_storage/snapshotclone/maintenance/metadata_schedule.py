@@ -1,0 +1,136 @@
+"""Back up the cluster's metadata at regular intervals, while this instance is active."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tempfile
+from collections.abc import Iterator
+from typing import IO
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.client import metadata_backup
+from curve_storage.errors import Corruption, CurveError, Internal, Unavailable
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store.metadata_store import Manifest, MetadataStore
+from curve_storage.telemetry import logs, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
+from curve_storage.units import MiB
+
+_POLL_SECONDS = 2.0
+_MAX_RETRY_SECONDS = 300.0
+_TOLERATED_FAILURES = 2
+"""A change of the MDS leader interrupts a backup, so only further failures in a row are reported."""
+
+_LAST_SUCCESS = scraped.gauge(
+    "curve_metadata_backup_last_success_timestamp_seconds",
+    "When the newest metadata backup was taken or, if there is none, when the service began to try",
+)
+log = logs.get("snapshotclone")
+
+
+class MetadataSchedule(ScrapeCollector):
+    """Backs up the cluster's metadata at regular intervals while this instance is the active one.
+
+    Attributes:
+        newest: This cluster's newest backup, if one is known.
+        error: Why the latest attempts have failed, or None.
+    """
+
+    def __init__(self, context: TermContext, store: MetadataStore) -> None:
+        self._context = context
+        self._config = context.config.metadata
+        self.store = store
+        self._lock = asyncio.Lock()
+        self._started = context.clock.wall()
+        self.newest: Manifest | None = None
+        self.error: CurveError | None = None
+
+    def samples(self) -> Iterator[Sample]:
+        yield _LAST_SUCCESS.sample(self.newest.created_ms / 1000 if self.newest else self._started)
+
+    async def run(self) -> None:
+        """Make the backups that are due, until cancelled."""
+        # Only the first wait depends on the wall clock, which can therefore delay a backup by one interval at most.
+        await asyncio.sleep(await self._retry(is_first=True))
+        while True:
+            await asyncio.sleep(await self._retry(is_first=False))
+
+    async def _retry(self, *, is_first: bool) -> float:
+        """Try until there is a recent backup, and return the seconds until the next one is due."""
+        backoff, failures = Backoff(_POLL_SECONDS, min(_MAX_RETRY_SECONDS, self._config.interval)), 0
+        while True:
+            try:
+                # A new cluster has nothing to back up, and the MDS itself reports that it has lost its metadata.
+                while not (await self._context.mds.admin.GetStatus(mds_pb2.Empty())).pools:
+                    await asyncio.sleep(_POLL_SECONDS)
+                if is_first and (newest := await self._find_newest(await self._context.get_cluster_id())):
+                    age = self._context.clock.wall() - newest.created_ms / 1000
+                    if 0 <= age < self._config.interval:
+                        self.error = None
+                        return self._config.interval - age
+                await self.back_up()
+            except Exception as raised:
+                error = raised if isinstance(raised, CurveError) else Internal(repr(raised), todo="See the log")
+                log.warning("the metadata backup failed; will retry", error=str(error), exc_info=error is not raised)
+                if (failures := failures + 1) > _TOLERATED_FAILURES:
+                    self.error = error
+                await asyncio.sleep(backoff.next())
+            else:
+                return self._config.interval
+
+    async def back_up(self) -> None:
+        """Make a backup now, and delete the old ones. Raise CurveError if the backup fails."""
+        context = self._context
+        async with self._lock:
+            cluster_id = await context.get_cluster_id()
+            try:
+                serial = await self.store.next_serial(cluster_id, await self._find_newest(cluster_id))
+            except Corruption:
+                # Deleting the forged backup must help without a restart.
+                self.newest = None
+                raise
+            created_ms = int(context.clock.wall() * 1000)
+            try:
+                with tempfile.TemporaryFile() as file:
+                    # A rotation may move data keys from one master key to another meanwhile.
+                    keys = await self._list_needed_keys()
+                    await metadata_backup.fetch(context.mds, file)
+                    keys |= await self._list_needed_keys()
+                    await asyncio.to_thread(_verify, file)
+                    sealer = await context.get_accepted_sealer()
+                    self.newest = await self.store.upload(file, sealer, cluster_id, serial, created_ms, keys)
+                    self.error = None
+            except OSError as error:
+                raise Unavailable(
+                    f"cannot buffer the metadata backup: {error.strerror}",
+                    todo="Give the snapshotclone service a temporary directory with room for etcd's database",
+                ) from error
+            log.info("backed up the metadata", backup=self.newest.name, size=self.newest.size)
+            try:
+                await self.store.prune(cluster_id, self._config.keep)
+            except CurveError as error:
+                log.warning("cannot delete old metadata backups; will retry after the next one", error=str(error))
+
+    async def _list_needed_keys(self) -> set[str]:
+        uses = await self._context.mds.admin.ListKeys(mds_pb2.Empty())
+        return {each.key for each in uses.keys if each.volumes or each.deleted_volumes or each.filesystems}
+
+    async def _find_newest(self, cluster_id: str) -> Manifest | None:
+        known = [self.newest] if self.newest and self.newest.cluster_id == cluster_id else []
+        found = [*known, *await self.store.read_newest(cluster_id, 1)]
+        self.newest = max(found, key=lambda each: each.serial, default=None)
+        return self.newest
+
+
+def _verify(file: IO[bytes]) -> None:
+    """Raise Corruption unless an etcd snapshot ends with the SHA-256 of what precedes it."""
+    digest = hashlib.sha256()
+    left = file.seek(0, 2) - digest.digest_size
+    file.seek(0)
+    while left > 0:
+        digest.update(file.read(min(left, MiB)))
+        left -= MiB
+    if file.read() != digest.digest():
+        raise Corruption("the snapshot that etcd has sent is damaged", todo="Check the disks of the etcd members")

@@ -1,0 +1,1 @@
+"""What the service keeps in etcd: the records of `tasks`, and the results of `verifications`."""

@@ -1,0 +1,215 @@
+"""The records of tasks, which only the active instance can write to etcd."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Literal, TypeVar
+
+import crc32c
+import msgspec
+
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.errors import CurveError, NotLeader
+from curve_storage.model import sector_size
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.telemetry import logs
+
+T = TypeVar("T")
+_PREFIX = b"snapshotclone/task/"
+_STATE_PREFIX = b"snapshotclone/state/"
+Kind = Literal["backup", "delete", "verify", "restore", "copy", "clone"]
+CLEAN_UP = "clean up"
+"""The last step of tasks that create something. It also runs after a failure."""
+DELETE_SNAPSHOT = "delete snapshot"
+"""The first step of a deletion, which may have interrupted a backup."""
+ENDED = "ended"
+
+log = logs.get("snapshotclone")
+
+
+class TaskError(msgspec.Struct, frozen=True):
+    """The fields of a CurveError."""
+
+    code: str
+    what: str
+    where: str
+    todo: str
+
+    @classmethod
+    def of(cls, error: CurveError) -> TaskError:
+        return cls(error.code, error.what, error.where, error.todo)
+
+
+class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """The volume or quota directory that a task creates.
+
+    `replaces` is the ID of the volume that it displaces into the trash. If `encrypted` is None, it is like its source.
+    """
+
+    path: str = ""
+    size: int = 0
+    pool: str = ""
+    owner: str = ""
+    labels: dict[str, str] = {}
+    iops: int = 0
+    bytes_per_second: int = 0
+    replaces: int = 0
+    max_files: int | None = None
+    encrypted: bool | None = None
+
+
+class Task(msgspec.Struct, frozen=True, kw_only=True):
+    """A long operation and how far it has come.
+
+    Attributes:
+        source: The backup that the task writes or reads. For a copy or clone, it describes only the source volume.
+        step: The step to run next.
+        cursor: All chunks before this index have been transferred. A verification counts pages instead.
+        temporary_snapshot: Whether the task takes a snapshot of its own.
+        snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
+        full: Whether the backup uploads everything, instead of sharing data with earlier ones.
+        parents: The backups from which any attempt of this backup has taken packs.
+        has_index: Whether the backup may have written its index.
+        partial: Whether the restore writes zeros for lost data instead of failing.
+        without_index: Whether the user has accepted the loss of the whole backup, by requesting `partial` after it.
+        instant: Whether the restore creates a usable volume first, and copies the data afterwards.
+        volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
+        restored_ms: When the cluster's metadata had last been restored as the task began.
+        user: The REST user whose clone task this is. Such a record stays until that user removes it.
+        problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
+    """
+
+    id: str
+    kind: Kind
+    source: BackupHeader
+    target: TargetVolume = TargetVolume()
+    created_ms: int = 0
+    step: str = ""
+    cursor: int = 0
+    done_bytes: int = 0
+    total_bytes: int = 0
+    temporary_snapshot: bool = False
+    snapshot: str = ""
+    full: bool = False
+    parents: tuple[str, ...] = ()
+    has_index: bool = False
+    partial: bool = False
+    without_index: bool = False
+    instant: bool = False
+    flatten: bool = False
+    volume_id: int = 0
+    restored_ms: int = 0
+    user: str = ""
+    problems: tuple[str, ...] = ()
+    problem_count: int = 0
+    error: TaskError | None = None
+
+    @property
+    def ended(self) -> bool:
+        return self.step == ENDED
+
+    @property
+    def encrypts_target(self) -> bool:
+        return self.source.source_encrypted if self.target.encrypted is None else self.target.encrypted
+
+    @property
+    def target_labels(self) -> dict[str, str]:
+        """The labels of the new volume: those that were requested, with the sector size of the source."""
+        return sector_size.inherit(self.target.labels, self.source.volume_labels)
+
+    @property
+    def is_cancellable(self) -> bool:
+        """Whether the task can still fail without leaving a volume that may be in use."""
+        is_usable = self.kind == "clone" or (self.instant and self.volume_id)
+        return not (self.error or is_usable or self.step in ("publish", CLEAN_UP, ENDED))
+
+    @property
+    def percent(self) -> int:
+        return 100 if self.ended and not self.error else min(99, 100 * self.done_bytes // max(1, self.total_bytes))
+
+
+class TaskTable:
+    """The tasks in etcd, mirrored in `tasks`. Writes raise NotLeader or Aborted once this instance is deposed."""
+
+    def __init__(self, etcd: EtcdClient, fenced: FencedStore) -> None:
+        self._etcd = etcd
+        self._fenced = fenced
+        self._writing = asyncio.Lock()
+        self._closed = False
+        self.tasks: dict[str, Task] = {}
+
+    async def load(self) -> None:
+        await self.confirm_leadership()
+        pairs, _ = await self._etcd.get_prefix(_PREFIX)
+        for pair in pairs:
+            try:
+                if pair.value[:4] != _checksum(pair.value[4:]):
+                    raise msgspec.DecodeError("the checksum does not match")
+                task = msgspec.json.decode(pair.value[4:], type=Task)
+            except msgspec.DecodeError as error:
+                log.error("cannot read a task in etcd; it will not be resumed", key=repr(pair.key), error=str(error))
+            else:
+                self.tasks[task.id] = task
+
+    def close(self) -> None:
+        """Refuse further writes to etcd, which would otherwise succeed if this process became active again."""
+        self._closed = True
+
+    async def put(self, task: Task) -> None:
+        await self._commit({task.id: task})
+
+    async def remove(self, task_id: str) -> None:
+        await self._commit({task_id: None})
+
+    async def confirm_leadership(self) -> None:
+        """Prove that no other instance has been active up to this moment."""
+        await self._commit({})
+
+    async def read_state(self, name: str, kind: type[T]) -> T | None:
+        """Read a record of the service's background work from etcd. Return None if it is missing or damaged."""
+        return next(iter((await self.read_states(name, kind)).values()), None)
+
+    async def read_states(self, prefix: str, kind: type[T]) -> dict[str, T | None]:
+        """Read the records of background work whose names start with `prefix` from etcd, by name.
+
+        A damaged record is returned as None.
+        """
+        pairs, _ = await self._etcd.get_prefix(_STATE_PREFIX + prefix.encode())
+        return {pair.key.removeprefix(_STATE_PREFIX).decode(): _decode_state(pair.value, kind) for pair in pairs}
+
+    async def write_state(self, name: str, value: msgspec.Struct | None) -> None:
+        """Store the progress of the service's background work. None deletes the record."""
+        await self._commit({}, {_STATE_PREFIX + name.encode(): b"" if value is None else msgspec.json.encode(value)})
+
+    async def _commit(self, changes: dict[str, Task | None], states: dict[bytes, bytes] | None = None) -> None:
+        async def commit() -> None:
+            bodies = (states or {}) | {
+                _PREFIX + key.encode(): msgspec.json.encode(task) if task else b"" for key, task in changes.items()
+            }
+            async with self._writing:
+                if self._closed:
+                    raise NotLeader("this snapshotclone instance is no longer active", todo="Retry the request")
+                await self._fenced.commit(
+                    {key: _checksum(body) + body for key, body in bodies.items() if body},
+                    [key for key, body in bodies.items() if not body],
+                )
+                for key, task in changes.items():
+                    if task is None:
+                        self.tasks.pop(key, None)
+                    else:
+                        self.tasks[key] = task
+
+        # Cancelling a commit would leave its outcome unknown, which ends the leadership.
+        await asyncio.shield(commit())
+
+
+def _decode_state(stored: bytes, kind: type[T]) -> T | None:
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(stored[4:], type=kind) if stored[:4] == _checksum(stored[4:]) else None
+    return None
+
+
+def _checksum(body: bytes) -> bytes:
+    return int(crc32c.crc32c(body)).to_bytes(4, "little")

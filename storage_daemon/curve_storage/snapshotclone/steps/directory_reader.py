@@ -1,0 +1,175 @@
+"""Read the backup of a quota directory from the store, as the pages from which a restore builds it."""
+
+from __future__ import annotations
+
+import asyncio
+import stat
+from collections import deque
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import TaskSet, ignore_exception
+from curve_storage.errors import Corruption
+from curve_storage.fs.protocol.model import OBJECT_SIZE, QuotaUsage
+from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeSlice
+from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, PageBuilder, TreeTotals
+from curve_storage.snapshotclone.store.format import Content, Index, Page, Piece
+
+_Span = tuple[int, bytes | Corruption]
+"""The size of some consecutive data, and its content or why it is lost."""
+
+
+def declared_tree(index: Index) -> SnapshotTree:
+    """Return the quota usage, limits and data size that a backup's index declares for the directory to restore.
+
+    The number of inodes is not filled in.
+    """
+    header = index.header
+    usage = QuotaUsage(header.used_bytes, header.files, header.size, header.max_files)
+    return SnapshotTree(b"", usage, object_bytes=sum(p.size for p in index.pages if p.content is Content.FILE_DATA))
+
+
+class DirectoryReader:
+    """Reads a task's backup once. Methods raise Corruption if it is damaged, and wait while the store is down.
+
+    In a partial restore, lost data reads as zeros, and the task lists the files that it belonged to.
+    """
+
+    def __init__(self, run: TaskRun, backup: BackupReader) -> None:
+        self.backup = backup
+        self._run = run
+        self._declared = declared_tree(backup.index)
+        self._downloads = TaskSet(ignore_exception)
+        self._data = self._read(Content.FILE_DATA)
+        self._span: _Span = (0, b"")
+        self._taken = 0
+        self._page = PageBuilder()
+        self._directories: dict[int, TreeInode] = {}
+        self._file: TreeInode | None = None
+
+    async def aclose(self) -> None:
+        await self._downloads.cancel_and_wait()
+
+    async def check(self) -> SnapshotTree:
+        """Check all metadata against the totals in the index, and return the description of the tree."""
+        totals, declared = TreeTotals(), self._declared
+        async for items in self._read_items():
+            try:
+                for item in items:
+                    totals.add(item)
+            except Corruption as error:
+                raise self._invalid(error.what) from error
+            if totals.usage.files > declared.usage.files or totals.usage.bytes > declared.usage.bytes:
+                raise self._invalid("the backup has more files or data than its index declares")
+        if not totals.inodes or (totals.usage.files, totals.data_bytes) != (
+            declared.usage.files,
+            declared.object_bytes,
+        ):
+            raise self._invalid("the backup's files do not match its index")
+        return replace(declared, inodes=totals.inodes)
+
+    async def pages(self) -> AsyncIterator[list[TreeItem]]:
+        """Yield the metadata of the backed-up directory in pages, and report the task's progress.
+
+        `check` must have succeeded.
+        """
+        run = self._run
+        await run.save(done_bytes=0, total_bytes=self._declared.object_bytes, problems=(), problem_count=0)
+        async for items in self._read_items():
+            for item in items:
+                if self._page.is_full:
+                    yield self._page.items
+                    self._page.start_page()
+                if run.task.partial and isinstance(item, TreeInode):
+                    self._file = item
+                    if stat.S_ISDIR(item.mode):
+                        self._directories[item.index] = item
+                self._page.add(item, await self._take(item) if isinstance(item, Extent) else b"")
+        yield self._page.items
+        await run.save()  # A deposed instance stops here, before the directory gets its name.
+
+    async def read_object(self, item: TreeSlice, block: int) -> bytes:
+        """Return the data of a slice in the page that was yielded last. Such a slice has only one block."""
+        objects = item.file_slice.objects
+        return item.file_slice.data if objects is None else self._page.objects[objects.number]
+
+    async def _read_items(self) -> AsyncIterator[list[BackupItem]]:
+        decoder = ItemDecoder()
+        async for _, data in self._read(Content.FILE_METADATA):
+            if isinstance(data, Corruption):
+                raise data
+            try:
+                items = await asyncio.to_thread(decoder.decode, data)
+            except Corruption as error:
+                raise self._invalid(error.what) from error
+            yield items
+
+    async def _take(self, extent: Extent) -> bytes:
+        """Return the data of the next extent."""
+        data, lost = bytearray(), dict[str, tuple[int, int]]()
+        while len(data) < extent.length:
+            if self._taken == self._span[0]:
+                self._span, self._taken = await anext(self._data), 0
+            size, content = self._span
+            length = min(size - self._taken, extent.length - len(data))
+            if not isinstance(content, Corruption):
+                data += memoryview(content)[self._taken : self._taken + length]
+            elif self._run.task.partial:
+                start = extent.offset + len(data)
+                lost[content.where] = lost.get(content.where, (start, 0))[0], start + length - 1
+                data += bytes(length)
+            else:
+                raise content
+            self._taken += length
+        for where, (first, last) in lost.items():
+            self._run.report_problem(f"{self._path_of(extent)}, bytes {first} to {last}: {where}")
+        self._run.task = replace(self._run.task, done_bytes=self._run.task.done_bytes + extent.length)
+        return bytes(data)
+
+    def _path_of(self, extent: Extent) -> str:
+        """Return the path of an extent's file, whose inode precedes it directly."""
+        names, inode = [], self._file
+        while inode is not None and inode.index:
+            names.append(inode.name.decode(errors="replace"))
+            inode = self._directories.get(inode.parent)
+        return format.printable("/".join(reversed(names))) or f"file {extent.index}"
+
+    async def _read(self, content: Content) -> AsyncIterator[_Span]:
+        """Yield the pieces of one kind in order, and download the next ones in the meantime."""
+        ahead: deque[asyncio.Task[list[_Span]]] = deque()
+        async for download in self._plan(content):
+            ahead.append(self._downloads.spawn(download))
+            if len(ahead) > self._run.context.config.parallel_chunks:
+                for span in await ahead.popleft():
+                    yield span
+        for task in ahead:
+            for span in await task:
+                yield span
+
+    async def _plan(self, content: Content) -> AsyncIterator[Coroutine[Any, Any, list[_Span]]]:
+        async def lose(page: Page, error: Corruption) -> list[_Span]:
+            return [(page.size, error)]
+
+        # Repeating the whole step after an outage would discard everything that has been restored so far.
+        for page in (each for each in self.backup.index.pages if each.content is content and each.size):
+            try:
+                pieces = await self._run.with_retries(self.backup.list_pieces, page)
+            except Corruption as error:
+                yield lose(page, error)
+                continue
+            for batch in format.in_batches(pieces, OBJECT_SIZE):
+                yield self._run.with_retries(self._download, page, batch)
+
+    async def _download(self, page: Page, pieces: Sequence[Piece]) -> list[_Span]:
+        async with self._run.within_limits(sum(piece.size for piece in pieces)):
+            results = await self.backup.read_pieces(page, pieces)
+        return [(piece.size, result) for piece, result in zip(pieces, results, strict=True)]
+
+    def _invalid(self, cause: str) -> Corruption:
+        where = f"{self._run.context.repository.where}/index/{self._run.task.source.id}"
+        return Corruption(f"cannot use the backup: {cause}", where=where, todo="Use another backup")

@@ -1,0 +1,290 @@
+"""The steps that back up and restore the quota directories of file systems, which are named FILESYSTEM/DIRECTORY.
+
+Each step can be repeated after an interruption at any point. An upload continues where it was. A restore starts again,
+because its hidden directory belongs to a maintenance session, after whose end the maintenance worker removes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.errors import (
+    Aborted,
+    Corruption,
+    CurveError,
+    Fenced,
+    InvalidArgument,
+    NoSpace,
+    NotFound,
+    ResourceExhausted,
+    Unavailable,
+)
+from curve_storage.fs.admin import quotas
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
+from curve_storage.fs.protocol.model import OBJECT_SIZE, ROOT_INO
+from curve_storage.fs.protocol.requests.directories import Lookup
+from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
+from curve_storage.fs.snapshots import capture, catalog, object_copier, restore
+from curve_storage.proto import filesystems_pb2
+from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps import backup_steps
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TaskRun, TermContext
+from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
+from curve_storage.snapshotclone.steps.uploader import Uploader
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.directory_format import Origin, Packer, Part
+from curve_storage.snapshotclone.store.format import BackupHeader, SourcePiece
+from curve_storage.telemetry import logs, metrics
+
+_PARALLEL_OBJECTS = 16
+
+_files = metrics.counter(
+    "curve_snapshotclone_files_total", "Files in the quota directories that were backed up or restored", ("kind",)
+)
+log = logs.get("snapshotclone")
+
+
+def _split(path: str) -> tuple[str, str]:
+    filesystem, slash, directory = path.partition("/")
+    if not (filesystem and slash):
+        raise InvalidArgument(
+            f"{path[:80]!r} does not name a quota directory, which a backup of shared files needs",
+            todo="Use the form FILESYSTEM/DIRECTORY, without a leading slash",
+        )
+    return filesystem, directory
+
+
+@asynccontextmanager
+async def _open_session(context: TermContext, path: str) -> AsyncIterator[MaintenanceSession]:
+    try:
+        async with open_session(context.cluster, _split(path)[0]) as session:
+            yield session
+    except Fenced as error:
+        raise Aborted(f"the maintenance session has ended and will be replaced: {error.what}", where=path) from error
+
+
+# ---- Backups
+
+
+async def describe_source(context: TermContext, path: str, snapshot_name: str) -> tuple[BackupHeader, int]:
+    """Describe a quota directory or its state in a snapshot, and also return the file system's creation time."""
+    filesystem, directory = _split(path)
+    header = BackupHeader(id="", cluster_id=await context.get_cluster_id(), filesystem=filesystem, volume_path=path)
+    if not (directory or snapshot_name):
+        raise InvalidArgument(
+            "cannot back up a whole file system without a snapshot of it",
+            where=filesystem,
+            todo=f"Take one with `curve fs snapshot create`, and run: curve backup create {filesystem}@SNAPSHOT",
+        )
+    async with admin_access(context.cluster, filesystem) as (grant, metadata):
+        if not snapshot_name:
+            await quotas.get(metadata, filesystem, directory)
+        elif snapshot := await catalog.find(metadata, snapshot_name):
+            header = _with_snapshot(header, snapshot)
+        else:
+            raise catalog.not_found_error(filesystem, snapshot_name)
+    return replace(header, source_encrypted=grant.filesystem.encrypted), grant.filesystem.created_ms
+
+
+def _with_snapshot(header: BackupHeader, snapshot: Snapshot) -> BackupHeader:
+    usage = _find_tree(snapshot, header.volume_path).usage
+    return replace(
+        header,
+        sn=snapshot.id,
+        created_ms=snapshot.time // 1_000_000,
+        size=usage.max_bytes,
+        max_files=usage.max_files,
+        used_bytes=usage.bytes,
+        files=usage.files,
+    )
+
+
+def _find_tree(snapshot: Snapshot, path: str) -> SnapshotTree:
+    filesystem, directory = _split(path)
+    for tree in snapshot.trees:
+        if tree.name == os.fsencode(directory):
+            return tree
+    raise NotFound(
+        f"the snapshot {snapshot.name!r} does not contain this directory",
+        where=path,
+        todo=f"See `curve fs snapshot list {filesystem}`",
+    )
+
+
+async def take_snapshot(run: TaskRun) -> None:
+    """Take the task's temporary snapshot, unless the task already has a snapshot."""
+    source = run.task.source
+    if source.sn:
+        return
+    async with _open_session(run.context, source.volume_path) as session:
+        directory = _split(source.volume_path)[1]
+        snapshot = await capture.create(
+            session, run.temporary_snapshot_name, directory, {TASK_LABEL: run.task.id}, for_backup=True
+        )
+    await run.save(source=_with_snapshot(source, snapshot))
+
+
+async def upload(run: TaskRun) -> None:
+    await backup_steps.upload(_add_pages, run)
+    _files.labels("backup").inc(run.task.source.files)
+
+
+async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
+    """Add the pages of the task's directory in its snapshot."""
+    source, name = run.task.source, run.temporary_snapshot_name
+    async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
+        if snapshot.id != source.sn:
+            raise NotFound(
+                f"the snapshot {name!r} was replaced during the backup",
+                where=source.filesystem,
+                todo="Back it up again",
+            )
+        tree, reader, packer = _find_tree(snapshot, source.volume_path), _PieceReader(session), Packer()
+        await run.save(done_bytes=0, total_bytes=tree.usage.bytes)
+        async for items in catalog.read_pages(session.metadata, snapshot, tree):
+            # One slice can become hundreds of pieces.
+            async for item in cooperatively(items, 16):
+                for page in packer.add(item):
+                    await uploader.add(page, reader.read)
+        for page in packer.finish():
+            await uploader.add(page, reader.read)
+
+
+class _PieceReader:
+    """Reads the content of pieces from a file system's stores, and verifies its checksums."""
+
+    def __init__(self, session: MaintenanceSession) -> None:
+        self._session = session
+        self._read_range = object_copier.range_reader_of(session)
+        self._slots = asyncio.Semaphore(_PARALLEL_OBJECTS)
+
+    async def read(self, pieces: Sequence[SourcePiece[Origin]]) -> list[bytes]:
+        found = await self._read_parts(
+            [part for each in pieces if isinstance(each.origin, list) for part in each.origin]
+        )
+        return [
+            origin if isinstance(origin, bytes) else b"".join(found[id(part)] for part in origin)
+            for origin in (each.origin for each in pieces)
+        ]
+
+    async def _read_parts(self, parts: list[Part]) -> dict[int, bytes]:
+        """Return the bytes of each part by its `id`, with one request for the parts that start in the same object."""
+        groups: dict[tuple[int, int], list[Part]] = {}
+        for part in parts:
+            groups.setdefault((id(part.item), (part.start - part.item.file_slice.offset) // OBJECT_SIZE), []).append(
+                part
+            )
+        try:
+            return dict(
+                pair for pairs in await gather_or_cancel(map(self._read_group, groups.values())) for pair in pairs
+            )
+        except Corruption:
+            # In the wrong store, every object would seem to be lost.
+            await self._session.stores.check_all()
+            raise
+        except TimeoutError:
+            raise Unavailable(
+                f"cannot read the files to back up: their object store did not answer within {IO_TIMEOUT_SECONDS:g} s",
+                where=self._session.filesystem.name,
+                todo="Check that the snapshotclone service can reach every store of the file system",
+            ) from None
+
+    async def _read_group(self, parts: list[Part]) -> list[tuple[int, bytes]]:
+        start = parts[0].start
+        async with self._slots, asyncio.timeout(IO_TIMEOUT_SECONDS):
+            data = await self._read_range(parts[0].item, start, parts[-1].end)
+        return [(id(part), data[part.start - start : part.end - start]) for part in parts]
+
+
+async def delete_temporary_snapshot(run: TaskRun) -> None:
+    if run.task.temporary_snapshot:
+        with suppress(NotFound):
+            async with admin_access(run.context.cluster, run.task.source.filesystem) as (_, metadata):
+                await catalog.delete(metadata, run.temporary_snapshot_name)
+
+
+async def delete_orphaned_snapshots(context: TermContext) -> None:
+    """Delete the temporary snapshots whose task was lost, in all file systems that are available."""
+    for filesystem in (await context.mds.filesystems.List(filesystems_pb2.ListRequest())).filesystems:
+        if filesystem.status != filesystems_pb2.FILESYSTEM_STATUS_READY:
+            continue
+        try:
+            async with admin_access(context.cluster, filesystem.name) as (_, metadata):
+                for snapshot in await catalog.list_all(metadata):
+                    if await context.is_orphaned(snapshot.labels):
+                        await catalog.delete(metadata, snapshot.name)
+        except (CurveError, OSError) as error:
+            log.warning("cannot delete orphaned snapshots; will retry", filesystem=filesystem.name, error=str(error))
+
+
+async def check_metadata(run: TaskRun) -> None:
+    """Check that a backup's metadata can be decoded and agrees with its index."""
+    async with await _open_backup(run) as reader:
+        await reader.check()
+
+
+async def _open_backup(run: TaskRun) -> aclosing[DirectoryReader]:
+    return aclosing(DirectoryReader(run, await BackupReader.open(run.context.repository, run.task.source.id)))
+
+
+# ---- Restores
+
+
+def _target_of(target: TargetVolume) -> restore.Target:
+    return restore.Target(_split(target.path)[1], target.size or None, target.max_files)
+
+
+async def find_ino(context: TermContext, path: str) -> int:
+    """Return the inode number of whatever has this path, or 0. Raise NotFound if the file system does not exist."""
+    filesystem, directory = _split(path)
+    lookup = Lookup(ROOT_INO, quotas.encode_name(directory))
+    async with admin_access(context.cluster, filesystem) as (_, metadata):
+        inode = (await metadata.query(ROOT_INO, lookup, expected=(errno.ENOENT,))).inode
+    return inode.ino if inode else 0
+
+
+async def check_target(context: TermContext, task: Task) -> None:
+    """Check that a restore can start.
+
+    Raises:
+        InvalidArgument: The target has settings of a volume.
+        OutOfRange: The backup exceeds the target's limits.
+        ResourceExhausted: The file system's quota or its stores have no room for the backup.
+    """
+    target = task.target
+    if target != TargetVolume(path=target.path, size=target.size, max_files=target.max_files):
+        raise InvalidArgument(
+            "a quota directory has no pool, owner, labels, rate limits or encryption of its own",
+            where=target.path,
+            todo="Leave them out",
+        )
+    tree = declared_tree(await context.repository.read_index(task.source.id))
+    async with _open_session(context, target.path) as session:
+        try:
+            await restore.check_fits(session, _target_of(target), [tree], copy=True)
+        except NoSpace as error:
+            raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+
+
+async def fill(run: TaskRun) -> None:
+    """Build the target directory from the backup. It gets its name only when it is complete."""
+    task = run.task
+    target, origin = _target_of(task.target), restore.origin_of("backup", task.source.id)
+    async with _open_session(run.context, task.target.path) as session:
+        if not await restore.is_restored(session, target, origin):
+            async with await _open_backup(run) as reader:
+                if not task.partial:
+                    await reader.backup.check_known_damage()
+                tree = await reader.check()
+                await restore.fill(session, target, tree, reader.pages(), origin=origin, read=reader.read_object)
+            _files.labels("restore").inc(task.source.files)
+    await run.save(volume_id=await find_ino(run.context, task.target.path))

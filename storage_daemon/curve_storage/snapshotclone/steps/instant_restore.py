@@ -1,0 +1,389 @@
+"""The steps of an instant restore, which creates a usable volume first and copies its data afterwards.
+
+The copysets know which blocks are unrestored (see `wire.restores`), so the task keeps no record of them, and whatever
+it repeats or sends late is harmless. The volume may be in use, so the copy retries after every error,
+and ends only when it is complete or the volume is purged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
+from curve_storage.block.client.restore_writer import RestoreWriter
+from curve_storage.errors import (
+    Cancelled,
+    Corruption,
+    CurveError,
+    NotFound,
+    PoolFull,
+    ResourceExhausted,
+    Unavailable,
+)
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.state.tasks import TaskError
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TaskRun
+from curve_storage.snapshotclone.steps.slots import TransferState
+from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
+
+FETCH_WAIT_SECONDS = 2.0
+"""How long a request for blocks is kept waiting. The download continues, and the client repeats the request."""
+REPORT_SECONDS = 5.0
+_UNCHANGED_REPORT_SECONDS = 30.0
+"""The interval between equal reports. Thousands of restores can be waiting for their turn."""
+DAMAGE_RETRY_SECONDS = 300.0
+"""How often lost pieces are tried again, because their objects may have been repaired."""
+_QUIET_SECONDS = 1.0
+"""While any read waits and for this long afterwards, each background copy makes one download at a time, and pauses."""
+_PAUSE_FACTOR = 3
+"""Such a pause is this many times as long as the download before it, unless the reads stop earlier."""
+_POLL_SECONDS = 0.25
+_FETCHES_PER_VOLUME = 8
+"""How many of the service's downloads for waiting reads one volume may occupy."""
+_FRESH_SECONDS = 1.0
+"""A piece that was restored this recently is not downloaded again, because the read probably failed before that."""
+_MAX_REMEMBERED_PIECES = 4096
+_PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
+_PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
+_PIECES_PER_DOWNLOAD = 4 * MiB // PIECE_BYTES
+_READ_AHEAD_PIECES = 2 * MiB // PIECE_BYTES
+_BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
+_PIECE_MASK = (1 << _BLOCKS_PER_PIECE) - 1
+
+Losses = dict[int, Corruption]
+"""The error for each piece that is lost, by its number."""
+
+_fetched = metrics.counter("curve_snapshotclone_fetched_bytes_total", "Data restored early because a read needed it")
+log = logs.get("snapshotclone")
+
+
+async def create(run: TaskRun) -> None:
+    """Create the volume of an instant restore at its final path, unless the backup is known to be damaged."""
+    task, target = run.task, run.task.target
+    reader = await BackupReader.open(run.context.repository, task.source.id)
+    if not task.partial:
+        await reader.check_known_damage()
+    segments = sum(
+        1 << index for index in {page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages}
+    )
+    volume = mds_pb2.CreateVolumeRequest(
+        path=target.path,
+        size=max(target.size, task.source.size),
+        owner=target.owner,
+        pool=target.pool,
+        labels=task.target_labels,
+        encrypted=task.encrypts_target,
+        throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
+    )
+    bitmap = segments.to_bytes(-(-segments.bit_length() // 8), "little")
+    try:
+        request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
+        reply = await run.context.mds.restores.Begin(request)
+    # Waiting would hide the error from the caller.
+    except PoolFull as error:
+        raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+    await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
+
+
+async def fill(run: TaskRun) -> None:
+    """Copy a backup into a volume that is already usable, and fetch on demand the ranges that its reads wait for.
+
+    Returns when the MDS has recorded that the restore is complete.
+    """
+    restorer, tasks = Restorer(run), TaskSet()
+    run.fetch, copying = restorer.fetch, None
+    clock, reported, repeat_at = run.context.clock, None, 0.0
+    try:
+        while True:
+            is_copied = copying is not None and copying.done() and copying.result() is None
+            cause = run.waiting or restorer.damage
+            problem = f"{cause.what}. {cause.todo}".strip() if cause else ""
+            report = pb.RestoreReport(
+                volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=is_copied
+            )
+            is_due = report != reported or clock.monotonic() >= repeat_at
+            if is_due and (reply := await _send(run, report)) is not None:
+                if reply.finished:
+                    return
+                reported, repeat_at = report, clock.monotonic() + _UNCHANGED_REPORT_SECONDS
+                copying = copying or tasks.spawn(restorer.copy_all(int.from_bytes(reply.segments, "little")))
+            if copying is None or is_copied:
+                await asyncio.sleep(1.0)
+            else:
+                await asyncio.wait([copying], timeout=REPORT_SECONDS)
+    finally:
+        run.fetch = None
+        await tasks.cancel_and_wait()
+        await restorer.close()
+
+
+async def _send(run: TaskRun, report: pb.RestoreReport) -> pb.RestoreReportReply | None:
+    """Report the progress to the MDS. Return None if it does not answer. Raise Cancelled if the volume is purged."""
+    try:
+        reply: pb.RestoreReportReply = await run.context.mds.restores.Report(report)
+    except NotFound as error:
+        raise Cancelled(error.what, where=run.task.target.path) from error
+    except CurveError as error:
+        log.warning("cannot report the progress of a restore; will retry", task=run.task.id, error=str(error))
+        return None
+    return reply
+
+
+class Restorer:
+    """Copies pieces of a backup into the unrestored blocks of a volume.
+
+    Attributes:
+        damage: The error for data that was found to be lost, while the copy continues with the rest.
+    """
+
+    def __init__(self, run: TaskRun) -> None:
+        self.damage: TaskError | None = None
+        self._damaged_piece = -1
+        self._run = run
+        self._context = run.context
+        self._writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
+        self._opened: tuple[BackupReader | Corruption, dict[int, Page]] | None = None
+        self._opening = asyncio.Lock()
+        self._downloads = TaskSet(ignore_exception)
+        self._download_of: dict[int, asyncio.Task[Losses]] = {}
+        self._fetch_slots = asyncio.Semaphore(_FETCHES_PER_VOLUME)
+        self._fetch_state = TransferState(is_urgent=True)
+        # When each piece was restored for a read, since the copy last asked the copysets.
+        self._fetched_at: dict[int, float] = {}
+        # The pieces with which recent reads would continue if they are sequential.
+        self._expected: deque[int] = deque(maxlen=16)
+        # A page's key, and the size of all pages before it.
+        self._counted = 0, 0
+
+    async def close(self) -> None:
+        await self._downloads.cancel_and_wait()
+        await self._writer.close()
+
+    # ---- Reads that wait
+
+    async def fetch(self, offset: int, length: int) -> str:
+        """Restore a range of one chunk ahead of the rest. Return "" if that is done, or else the cause of the delay.
+
+        Raises:
+            Corruption: Part of the range is lost.
+        """
+        context, now = self._context, self._context.clock.monotonic()
+        numbers = range(offset // PIECE_BYTES, -(-(offset + length) // PIECE_BYTES))
+        needed = [each for each in numbers if now - self._fetched_at.get(each, float("-inf")) > _FRESH_SECONDS]
+        if not needed:
+            return ""
+        self._start_download(needed)
+        downloads = list(dict.fromkeys(self._download_of[number] for number in needed))
+        end = numbers.stop
+        if numbers.start in self._expected:
+            end = min(end + _READ_AHEAD_PIECES, -(-end // _PIECES_PER_CHUNK) * _PIECES_PER_CHUNK)
+            self._start_download([each for each in range(numbers.stop, end) if each not in self._fetched_at])
+        self._expected.append(end)
+        context.waiting_reads += 1
+        try:
+            if (await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS))[1]:
+                return f"the download from {context.repository.where} has not finished"
+        finally:
+            context.waiting_reads -= 1
+            context.fetched_at = context.clock.monotonic()
+        losses: Losses = {}
+        for download in downloads:
+            if download.cancelled():
+                return "the restore is being restarted"
+            if isinstance(error := download.exception(), CurveError) and not isinstance(error, Corruption):
+                return str(error)
+            losses |= download.result()
+        for number in numbers:
+            if number in losses:
+                raise self._loss_error(losses[number])
+        return ""
+
+    def _start_download(self, numbers: list[int]) -> None:
+        async def download() -> Losses:
+            try:
+                async with self._fetch_slots, self._context.fetches.hold(self._fetch_state, lambda: 0.0):
+                    losses = await self._restore(missing)
+            finally:
+                for number in missing:
+                    del self._download_of[number]
+            if len(self._fetched_at) > _MAX_REMEMBERED_PIECES:
+                self._fetched_at.clear()
+            self._fetched_at |= dict.fromkeys(set(missing) - losses.keys(), self._context.clock.monotonic())
+            _fetched.inc(len(missing) * PIECE_BYTES)
+            return losses
+
+        if missing := [number for number in numbers if number not in self._download_of]:
+            self._download_of |= dict.fromkeys(missing, self._downloads.spawn(download()))
+
+    # ---- The background copy
+
+    async def copy_all(self, segments: int) -> None:
+        """Copy from the backup until no unrestored block is left in the segments whose bits are set in `segments`."""
+        run, backoff = self._run, Backoff(0.2, 30.0)
+        indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
+        while True:
+            try:
+                if not await self._copy_pass(indexes):
+                    return
+            except CurveError as error:
+                if run.waiting is None:
+                    backoff = Backoff(0.2, 30.0)
+                run.waiting = TaskError.of(error)
+                log.warning("an instant restore is waiting; will retry", task=run.task.id, error=str(error))
+                if isinstance(error, Corruption):
+                    await asyncio.sleep(DAMAGE_RETRY_SECONDS)
+                    # A new reader also finds copies in backups that were made since.
+                    self._opened = self.damage = None
+                else:
+                    await asyncio.sleep(backoff.next())
+
+    async def _copy_pass(self, segments: Sequence[int]) -> bool:
+        """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
+        has_copied, loss, clock = False, None, self._context.clock
+        for segment in segments:
+            self._fetched_at.clear()
+            if not any(masks := await self._writer.list_unrestored(segment)):
+                continue
+            has_copied, batches = True, self._plan(segment, masks, (await self._open())[1])
+            while True:
+                started = clock.monotonic()
+                turn = list(itertools.islice(batches, self._context.config.parallel_chunks if self._is_quiet() else 1))
+                if not turn:
+                    break
+                for losses in await gather_or_cancel(self._restore(each, is_background=True) for each in turn):
+                    loss = loss or next(iter(losses.values()), None)
+                await self._advance_to((turn[-1][-1] + 1) * PIECE_BYTES)
+                pause = _PAUSE_FACTOR * (clock.monotonic() - started)
+                while pause > 0 and not self._is_quiet():
+                    await asyncio.sleep(min(pause, _POLL_SECONDS))
+                    pause -= _POLL_SECONDS
+        if loss is not None:
+            raise self._loss_error(loss)
+        return has_copied
+
+    def _is_quiet(self) -> bool:
+        context = self._context
+        return not context.waiting_reads and context.clock.monotonic() - context.fetched_at > _QUIET_SECONDS
+
+    def _plan(self, segment: int, masks: Sequence[int], pages: Mapping[int, Page]) -> Iterator[list[int]]:
+        """Yield the numbers of a segment's pieces that are still unrestored, in batches that each lie in one chunk."""
+        for position, mask in enumerate(masks):
+            first = (segment * SEGMENT_SIZE + position * CHUNK_SIZE) // PIECE_BYTES
+            steps = range(_PIECES_PER_CHUNK if mask else 0)
+            numbers = [first + step for step in steps if mask >> step * _BLOCKS_PER_PIECE & _PIECE_MASK]
+            size = _PIECES_PER_DOWNLOAD if first // _PIECES_PER_PAGE in pages else _PIECES_PER_CHUNK
+            for start in range(0, len(numbers), size):
+                if batch := [each for each in numbers[start : start + size] if each not in self._fetched_at]:
+                    yield batch
+
+    async def _advance_to(self, offset: int) -> None:
+        """Count the backup's data before `offset` as done."""
+        run, pages = self._run, (await self._open())[1]
+        if pages and not run.task.total_bytes:
+            await run.save(total_bytes=sum(page.size for page in pages.values()))
+        key, part = divmod(offset, VOLUME_PAGE_BYTES)
+        if key != self._counted[0]:
+            self._counted = key, sum(page.size for page in pages.values() if page.key < key)
+        done = self._counted[1] + (pages[key].size * part // VOLUME_PAGE_BYTES if key in pages else 0)
+        if done > run.task.done_bytes:
+            await run.advance(done - run.task.done_bytes)
+
+    # ---- Pieces
+
+    async def _open(self) -> tuple[BackupReader | Corruption, dict[int, Page]]:
+        """Return the backup and its pages by key, or the error if the loss of the whole backup has been accepted."""
+        context, task = self._context, self._run.task
+        async with self._opening:
+            if self._opened is None:
+                try:
+                    reader = await BackupReader.open(context.repository, task.source.id, context.pages)
+                    self._opened = reader, {page.key: page for page in reader.index.pages}
+                except (NotFound, Corruption) as error:
+                    where = f"{context.repository.where}/index/{task.source.id}"
+                    if task.without_index:
+                        self._opened = Corruption(error.what, where=where), {}
+                    elif isinstance(error, Corruption):
+                        raise self._loss_error(error) from error
+                    else:
+                        # Reads wait instead of failing, because the service may only have been given the wrong store.
+                        raise Unavailable(
+                            f"the backup is missing: {where}",
+                            where=task.target.path,
+                            todo=f"Check the backup target and put the backup back, or {self._advise_partial()}",
+                        ) from error
+            return self._opened
+
+    async def _restore(self, numbers: list[int], *, is_background: bool = False) -> Losses:
+        """Restore pieces of one chunk, given in ascending order. In a partial restore, lost ones become zeros."""
+        reader, pages = await self._open()
+        if isinstance(reader, Corruption):
+            return await self._store(numbers, dict.fromkeys(numbers, reader))
+        if (page := pages.get(numbers[0] // _PIECES_PER_PAGE)) is None:
+            return await self._store(numbers, {})
+        try:
+            pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
+        except Corruption as error:
+            return await self._store(numbers, dict.fromkeys(numbers, error))
+
+        async def download() -> Losses:
+            contents = await reader.read_pieces(page, pieces)
+            return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
+
+        if not (is_background and pieces):
+            return await download()
+        async with self._run.within_limits(sum(each.size for each in pieces)):
+            return await download()
+
+    async def _store(self, numbers: list[int], contents: dict[int, bytes | Corruption]) -> Losses:
+        """Fill the pieces with their contents, or with zeros if they have none. Return those that stay unrestored."""
+        losses = {number: each for number, each in contents.items() if isinstance(each, Corruption)}
+        if self._run.task.partial:
+            for error in dict.fromkeys(each.where for each in losses.values()):
+                for run in _runs([number for number, each in losses.items() if each.where == error]):
+                    self._run.report_problem(f"bytes {run[0] * PIECE_BYTES} to {run.stop * PIECE_BYTES - 1}: {error}")
+            if losses:
+                # The zeros cannot be told from data afterwards.
+                await self._run.save()
+            losses = {}
+        if losses:
+            self._damaged_piece = min(losses)
+            self.damage = TaskError.of(self._loss_error(losses[self._damaged_piece]))
+        elif self._damaged_piece in numbers:
+            self.damage = None
+        for run in _runs([number for number in numbers if number not in losses]):
+            parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
+            data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""
+            offset, length, ranges = run.start * PIECE_BYTES, len(run) * PIECE_BYTES, list(nonzero_ranges(data))
+            await gather_or_cancel(
+                self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges
+            )
+            # A fill leaves restored blocks alone, so one request covers all the gaps between the data.
+            if ranges != [(0, length)]:
+                await self._writer.fill_zeros(offset, length)
+        return losses
+
+    def _loss_error(self, cause: Corruption) -> Corruption:
+        return Corruption(
+            f"part of the volume cannot be read, because its backup is damaged: {cause.where}: {cause.what}",
+            where=self._run.task.target.path,
+            todo=f"Repair that object, or {self._advise_partial()}",
+        )
+
+    def _advise_partial(self) -> str:
+        task = self._run.task
+        return f"accept zeros for what is lost: curve backup restore {task.source.id} {task.target.path} --partial"
+
+
+def _runs(numbers: Sequence[int]) -> list[range]:
+    """Return the runs of consecutive values in an ascending list."""
+    groups = (list(group) for _, group in itertools.groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
+    return [range(group[0][1], group[-1][1] + 1) for group in groups]

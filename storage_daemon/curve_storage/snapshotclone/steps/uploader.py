@@ -1,0 +1,296 @@
+"""Turn the pages of a snapshot into a backup, and upload only the content that earlier backups lack.
+
+A source is read only where its identity has changed, and what was read is uploaded only where its hash has changed.
+The same code serves volumes and directories, which differ only in how they divide a snapshot into pages and pieces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.crypto.encryption import Cipher
+from curve_storage.crypto.keyring import KEY_BYTES
+from curve_storage.errors import Corruption
+from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import (
+    Blob,
+    Content,
+    Index,
+    PackBuilder,
+    Page,
+    Piece,
+    SourcePage,
+    SourcePiece,
+)
+from curve_storage.telemetry import metrics
+from curve_storage.units import MiB
+
+PACK_BYTES = 16 * MiB
+"""A pack is uploaded once it has this size."""
+CHECKPOINT_SECONDS = 60.0
+"""How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
+_NEIGHBOUR_PAGES = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DATA: 16}
+"""In how many of the parent's pages on each side to look for the pieces of a changed page. Files can move."""
+_MIN_USED_SHARE = 0.5
+"""A pack counts as mostly unused if the backup uses less than this share of it."""
+_REWRITTEN_SHARE = 0.01
+_TOLERATED_WASTE = 0.25
+"""The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
+
+Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[list[bytes]]]
+"""Returns the content of pieces of the source."""
+
+_uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup target")
+
+
+class _Known(NamedTuple):
+    """Stored pieces, by the lookup value of their hint and by their digest."""
+
+    by_lookup: dict[bytes, Piece]
+    by_digest: dict[bytes, Piece]
+
+
+class _Neighbourhood:
+    """Follows the new backup through the parent's pages of one kind, so that only a few of them are in memory."""
+
+    def __init__(self, parent: Index, content: Content) -> None:
+        self._pages = [page for page in parent.pages if page.content is content]
+        self._positions = {page.key: position for position, page in enumerate(self._pages)}
+        self._reach = _NEIGHBOUR_PAGES[content]
+        self._position = -1
+
+    def advance(self, key: int) -> list[Page]:
+        """Move to the new backup's next page, and return the parent's pages near it."""
+        self._position = self._positions.get(key, min(self._position + 1, len(self._pages) - 1))
+        if not self._reach and key not in self._positions:
+            return []
+        return self._pages[max(0, self._position - self._reach) : self._position + self._reach + 1]
+
+
+def choose_packs_to_retire(index: Index) -> set[bytes]:
+    """Return the mostly unused packs that a new backup should give up, by uploading their remaining pieces again.
+
+    The collector deletes only whole packs, so without this a volume could keep many times its size. A backup uploads
+    no more for this purpose than its new data plus _REWRITTEN_SHARE of its size.
+    """
+    used, header = index.used_bytes(), index.header
+    sparse = [pack for pack, size in used.items() if size < _MIN_USED_SHARE * index.packs[pack]]
+    retired, budget = set(), header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
+    if sum(index.packs[pack] - used[pack] for pack in sparse) > _TOLERATED_WASTE * used.total():
+        for pack in sorted(sparse, key=lambda pack: used[pack] / index.packs[pack]):
+            if used[pack] <= budget:
+                budget -= used[pack]
+                retired.add(pack)
+    return retired
+
+
+class Uploader:
+    """One attempt to upload a backup. Its methods repeat requests to the store with `TaskRun.with_retries`.
+
+    Args:
+        parent: The backup with which to share packs. It may have no pages.
+        checkpoint: What earlier attempts have uploaded.
+        unusable: The packs of those two that the backup must not use.
+        take_turn: Frees the backup's slot and waits for another. It is called after each periodic checkpoint.
+        stores_checkpoints: Whether to store checkpoints, each of which replaces the previous one.
+    """
+
+    def __init__(
+        self,
+        run: TaskRun,
+        parent: Index,
+        checkpoint: Index,
+        unusable: set[bytes],
+        take_turn: Callable[[], Awaitable[None]],
+        *,
+        stores_checkpoints: bool = True,
+    ) -> None:
+        self._stores_checkpoints = stores_checkpoints
+        self._run, self._repository = run, run.context.repository
+        self._series = format.series_of(run.task.id)
+        self._unusable, self._take_turn = unusable, take_turn
+        self._attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
+        keys = parent.keys | checkpoint.keys | {self._attempt: secrets.token_bytes(KEY_BYTES)}
+        self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
+        self._cipher = Cipher(keys[self._attempt], encrypts=bool(checkpoint.header.key))
+        self._earlier = {format.lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
+        self._interrupted = [page for page in checkpoint.pages if not page.listing.hint]
+        self._neighbourhoods = {content: _Neighbourhood(parent, content) for content in Content}
+        self._loaded: dict[bytes, list[Piece]] = {}
+        self._recent: dict[bytes, Piece] = {}
+        """The pieces that were added since the last checkpoint, by digest."""
+        self._current: tuple[SourcePage[Any], dict[int, Piece]] | None = None
+        self._numbers = itertools.count()
+        self._open: dict[tuple[bytes, int], PackBuilder] = {}
+        self._unsent: list[PackBuilder] = []
+        self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
+
+    async def add(self, source: SourcePage[Any], read: Read) -> None:
+        """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it."""
+        neighbours = self._neighbourhoods[source.content].advance(source.key)
+        page = self._earlier.get(format.lookup_of(source.identity))
+        if (
+            page is None
+            or (page.content, page.key) != (source.content, source.key)
+            or page.listing.hint != format.make_hint(source.identity, page.listing.digest)
+            or not self._unusable.isdisjoint(page.packs())
+        ):
+            known = await self._load([*neighbours, *self._interrupted, *filter(None, [page])])
+            page = await self._build(source, read, known)
+        self._index.pages.append(page)
+        await self._run.advance(source.progress_bytes)
+        if self._run.context.clock.monotonic() >= self._checkpoint_due:
+            await self.write_checkpoint()
+            self._loaded = {}
+            await self._take_turn()
+            self._checkpoint_due = self._run.context.clock.monotonic() + CHECKPOINT_SECONDS
+
+    async def write_checkpoint(self) -> None:
+        """Upload everything that has been added, and record it so that a later attempt does not repeat it."""
+        if self._recent:
+            pages = list(self._index.pages)
+            if self._current is not None:
+                source, pieces = self._current
+                pages.append(self._add_page(source, [pieces[each] for each in sorted(pieces)], is_complete=False))
+            index = await self._flush(pages)
+            if self._stores_checkpoints:
+                await self._run.with_retries(self._run.context.write_checkpoint, index)
+            self._recent = {}
+
+    async def finish(self) -> Index:
+        """Upload what remains, and return the index of the backup without storing it."""
+        return await self._flush(self._index.pages)
+
+    def _can_share(self, piece: Piece) -> bool:
+        return self._unusable.isdisjoint(blob.pack for blob in piece.blobs)
+
+    async def _load(self, pages: list[Page]) -> _Known:
+        async def read(page: Page) -> list[Piece]:
+            with suppress(Corruption):
+                return await self._repository.read_page(self._index, page)
+            return []
+
+        loaded, known = {}, _Known({}, {})
+        for page in pages:
+            if (pieces := self._loaded.get(page.listing.digest)) is None:
+                pieces = await self._run.with_retries(read, page)
+            loaded[page.listing.digest] = pieces
+            known.by_lookup.update((format.lookup_in(piece.hint), piece) for piece in pieces)
+            known.by_digest.update((piece.digest, piece) for piece in pieces)
+        self._loaded = loaded
+        return known
+
+    async def _build(self, source: SourcePage[Any], read: Read, known: _Known) -> Page:
+        """Return the stored form of a changed page, reading only the pieces for which `known` has no hint."""
+        wanted, pieces = source.list_pieces(), dict[int, Piece]()
+        changed: list[int] = []
+        for position, each in enumerate(wanted):
+            old = known.by_lookup.get(format.lookup_of(each.identity))
+            if old and old.hint == format.make_hint(each.identity, old.digest) and self._can_share(old):
+                pieces[position] = replace(old, number=each.number)
+            else:
+                changed.append(position)
+        positions = iter(changed)
+        batches = ((batch, [next(positions) for _ in batch]) for batch in format.in_batches(wanted[n] for n in changed))
+
+        async def work() -> None:
+            for batch, numbers in batches:
+                async with self._run.within_limits(sum(each.size for each in batch)):
+                    stored = await self._store(source.content, batch, await read(batch), known)
+                    pieces.update(zip(numbers, stored, strict=True))
+                await self._send()
+                await self._run.advance(0)
+
+        self._current = source, pieces
+        await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
+        self._current = None
+        page = self._add_page(source, [pieces[position] for position in range(len(wanted))], is_complete=True)
+        await self._send()
+        return page
+
+    async def _store(
+        self, content: Content, batch: Sequence[SourcePiece[Any]], contents: list[bytes], known: _Known
+    ) -> list[Piece]:
+        """Return the pieces for what was read, and add those to packs whose content is not stored yet."""
+
+        def find(digest: bytes) -> Piece | None:
+            old = self._recent.get(digest) or known.by_digest.get(digest)
+            return old if old and len(old.blobs) in (0, copies) and self._can_share(old) else None
+
+        copies = 2 if content is Content.FILE_METADATA else 1
+        digests = await asyncio.to_thread(lambda: [hashlib.sha256(data).digest() for data in contents])
+        new = {digest: data for digest, data in zip(digests, contents, strict=True) if not find(digest)}
+        compressed = await asyncio.to_thread(
+            lambda: {digest: format.compress(data) for digest, data in new.items() if data != bytes(len(data))}
+        )
+        for digest, data in new.items():
+            if not find(digest):
+                blobs = self._add_blobs(compressed[digest], copies) if digest in compressed else ()
+                self._recent[digest] = Piece(0, len(data), digest, blobs, b"")
+        pieces = []
+        for each, digest in zip(batch, digests, strict=True):
+            stored = find(digest)
+            assert stored is not None
+            pieces.append(replace(stored, number=each.number, hint=format.make_hint(each.identity, digest)))
+        return pieces
+
+    def _add_page(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
+        data = format.encode_pieces(pieces)
+        digest = hashlib.sha256(data).digest()
+        hint = format.make_hint(source.identity, digest) if is_complete else b""
+        listing = Piece(0, len(data), digest, self._add_blobs(format.compress(data), 2), hint)
+        self._recent[digest] = listing
+        return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))
+
+    def _add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
+        """Add a piece to a data pack, or each of its two copies to another list pack."""
+        kind, blobs = format.DATA_PACK if copies == 1 else format.LIST_PACK, []
+        for copy in range(copies):
+            if (builder := self._open.get((kind, copy))) is None:
+                pack = kind + self._attempt + next(self._numbers).to_bytes(4, "big")
+                builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
+            blobs.append(builder.add(compressed))
+            if len(builder.data) >= (PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4):
+                self._unsent.append(self._open.pop((kind, copy)))
+        return tuple(blobs)
+
+    async def _send(self) -> None:
+        while self._unsent:
+            builder = self._unsent.pop(0)
+            try:
+                await self._run.with_retries(self._repository.write_pack, self._series, builder.id, builder.data)
+            except BaseException:
+                self._unsent.append(builder)
+                raise
+            self._index.packs[builder.id] = len(builder.data)
+            _uploaded.inc(len(builder.data))
+
+    async def _flush(self, pages: list[Page]) -> Index:
+        self._unsent += self._open.values()
+        self._open = {}
+        await self._send()
+        return await asyncio.to_thread(self._describe, pages)
+
+    def _describe(self, pages: list[Page]) -> Index:
+        """Return the index of these pages, with only the packs that they use."""
+        sizes: dict[bytes, int] = {}
+        for pack, size in (each for page in pages for each in page.uses.items()):
+            sizes[pack] = min(sizes.get(pack, 0) + size, self._index.packs[pack])
+        own = format.uploader_of(self._run.task.id)
+        header = replace(
+            self._index.header,
+            stored_bytes=sum(sizes.values()),
+            uploaded_bytes=sum(size for pack, size in sizes.items() if format.attempt_of(pack).startswith(own)),
+        )
+        packs = {pack: self._index.packs[pack] for page in pages for pack in page.packs()}
+        return Index(header, self._index.keys, packs, pages)

@@ -1,0 +1,255 @@
+"""The steps that create a volume from a backup or a snapshot. Each can be repeated after an interruption at any point.
+
+The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
+staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. Late writes are fenced
+like those of any previous writer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.backups import STAGING_DIRECTORY
+from curve_storage.errors import (
+    Aborted,
+    Corruption,
+    FailedPrecondition,
+    Fenced,
+    FullCopyRequired,
+    NotFound,
+    PoolFull,
+    ResourceExhausted,
+)
+from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
+from curve_storage.snapshotclone.state.tasks import Task
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
+from curve_storage.units import CHUNK_SIZE, KiB
+
+_NODE_PREFIX = "snapshotclone:"
+"""The start of the node names to which staged volumes are attached. No real node has a colon in its name."""
+_ZEROS = bytes(64 * KiB)
+_POLL_SECONDS = 0.5
+
+
+def _staged(task: Task) -> mds_pb2.VolumeRef:
+    return mds_pb2.VolumeRef(path=f"{STAGING_DIRECTORY}/{task.id}")
+
+
+async def get_restore_time(context: TermContext) -> int:
+    """Return when the cluster's metadata was last restored, in milliseconds since 1970, or 0."""
+    return int((await context.mds.metadata.GetState(metadata_pb2.Empty())).restored_ms)
+
+
+async def _check_not_rolled_back(run: TaskRun) -> None:
+    """Fail if the metadata was restored, which may have moved a finished and used volume back to its staging path."""
+    # The MDS answers this only after any restore has finished.
+    await run.context.get_volume(_staged(run.task))
+    if await get_restore_time(run.context) != run.task.restored_ms:
+        raise FailedPrecondition(
+            "the cluster's metadata was restored after the task began, so this volume was left as it is",
+            where=_staged(run.task).path,
+            todo=f"If it was already in use, rename it to {run.task.target.path}. Otherwise delete it and start again",
+        )
+
+
+async def create(run: TaskRun) -> None:
+    """Create an empty volume at a temporary path for a restore or copy to fill, and the target's parent directory."""
+    task, target, namespace = run.task, run.task.target, run.context.mds.namespace
+    if parent := target.path.rpartition("/")[0]:
+        await namespace.CreateDirectory(
+            mds_pb2.CreateDirectoryRequest(path=parent, owner=target.owner, create_parents=True)
+        )
+    request = mds_pb2.CreateVolumeRequest(
+        path=_staged(task).path,
+        size=max(target.size, task.source.size),
+        owner=target.owner,
+        pool=target.pool,
+        encrypted=task.encrypts_target,
+        create_parents=True,
+    )
+    try:
+        volume = (await namespace.CreateVolume(request)).volume
+    # Waiting would hide the error from the caller, and there is no progress to lose yet.
+    except PoolFull as error:
+        raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+    await run.save(volume_id=volume.id)
+
+
+async def fill_from_backup(run: TaskRun) -> None:
+    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    if not run.task.partial:
+        # A provisioner repeats a failed restore, which should not download everything each time.
+        await reader.check_known_damage()
+    total = later = sum(page.size for page in reader.index.pages)
+    async with _open_staged(run) as volume:
+        for page in reader.index.pages:
+            later -= page.size
+            if (page.key + 1) * VOLUME_PAGE_BYTES > run.task.cursor * CHUNK_SIZE:
+                await _restore_page(run, reader, page, volume, total, later)
+
+
+async def _restore_page(
+    run: TaskRun, reader: BackupReader, page: Page, volume: BlockVolume, total_bytes: int, later_bytes: int
+) -> None:
+    def lose(start: int, end: int, error: Corruption) -> None:
+        if not run.task.partial:
+            raise error
+        run.report_problem(f"bytes {start} to {min(end, run.task.source.size) - 1}: {error.where}")
+
+    async def move(index: int) -> None:
+        results = zip(chunks[index], await reader.read_pieces(page, chunks[index]), strict=True)
+        for (_, cause), group in itertools.groupby(enumerate(results), _run_of):
+            pieces, contents = zip(*(each for _, each in group), strict=True)
+            start = pieces[0].number * PIECE_BYTES
+            if cause:
+                lose(start, start + len(pieces) * PIECE_BYTES, contents[0])
+            else:
+                await _write(volume, start, b"".join(data.ljust(PIECE_BYTES, b"\0") for data in contents))
+
+    chunks: dict[int, list[Piece]] = {}
+    try:
+        for piece in await reader.list_pieces(page):
+            if piece.blobs and (index := piece.number * PIECE_BYTES // CHUNK_SIZE) >= run.task.cursor:
+                chunks.setdefault(index, []).append(piece)
+    except Corruption as error:
+        lose(page.key * VOLUME_PAGE_BYTES, (page.key + 1) * VOLUME_PAGE_BYTES, error)
+    sizes = {index: sum(piece.size for piece in pieces) for index, pieces in chunks.items()}
+    await run.transfer(sizes, total_bytes, move, later_bytes)
+
+
+def _run_of(numbered: tuple[int, tuple[Piece, bytes | Corruption]]) -> tuple[int, str]:
+    """Return a value that is equal for adjacent pieces that were all read, or were all lost with the same object."""
+    position, (piece, result) = numbered
+    return piece.number - position, result.where if isinstance(result, Corruption) else ""
+
+
+async def fill_from_snapshot(run: TaskRun) -> None:
+    async def move(index: int) -> None:
+        await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
+
+    async with await run.open_snapshot() as reader:
+        chunks = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
+        sizes = {index: data_bytes(chunk) for index, chunk in chunks.items()}
+        async with _open_staged(run) as volume:
+            remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
+            await run.transfer(remaining, sum(sizes.values()), move)
+
+
+async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:
+    await gather_or_cancel(
+        volume.write(offset + start, memoryview(data)[start:end]) for start, end in nonzero_ranges(data)
+    )
+
+
+@asynccontextmanager
+async def _open_staged(run: TaskRun) -> AsyncIterator[BlockVolume]:
+    """Open the staged volume. Write to it only within `TaskRun.transfer`.
+
+    That begins with a commit. A successor can therefore only attach later, and so fences this epoch.
+    """
+    epoch = await _take_over(run, "writer")
+    try:
+        volume = await BlockVolume.open(
+            run.context.cluster, path=_staged(run.task).path, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
+        )
+        try:
+            yield volume
+        finally:
+            await volume.close(grace=0)
+    except Fenced as error:
+        raise Aborted(f"the staged volume was taken over and will be attached again: {error.what}") from error
+
+
+def nonzero_ranges(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the (start, end) of the parts of `data` that remain when aligned runs of 64 KiB of zeros are left out."""
+    start = 0
+    for offset in range(0, len(data), len(_ZEROS)):
+        if data.startswith(_ZEROS, offset):
+            if start < offset:
+                yield start, offset
+            start = offset + len(_ZEROS)
+    if start < len(data):
+        yield start, len(data)
+
+
+async def _take_over(run: TaskRun, role: str) -> int:
+    """Attach the staged volume under a name of this term, which fences all other names, and return the epoch."""
+    await _check_not_rolled_back(run)
+    request = mds_pb2.AttachVolumeRequest(
+        volume=_staged(run.task), node=f"{_NODE_PREFIX}{run.context.term}:{role}", force=True
+    )
+    return int((await run.context.mds.namespace.AttachVolume(request)).epoch)
+
+
+async def _fence_and_release(run: TaskRun) -> None:
+    await _take_over(run, "fence")
+    await run.context.mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=_staged(run.task)))
+
+
+async def publish(run: TaskRun) -> None:
+    """Fence the writers of the staged volume, give it its labels and limits, and move it to the target path."""
+    target, staged, namespace = run.task.target, _staged(run.task), run.context.mds.namespace
+    by_id = mds_pb2.VolumeRef(id=run.task.volume_id)
+    volume = await run.context.get_volume(by_id)
+    if staged.path in (volume.path, volume.original_path):
+        await _fence_and_release(run)
+        throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
+        await namespace.UpdateVolume(
+            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=run.task.target_labels)
+        )
+        if target.replaces:
+            await run.context.table.confirm_leadership()
+            with suppress(NotFound):
+                replaced = mds_pb2.VolumeRef(id=target.replaces)
+                # Someone may have renamed the volume in order to keep it.
+                if (await run.context.get_volume(replaced)).path == target.path:
+                    await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=replaced))
+        request = mds_pb2.RenameVolumeRequest(volume=staged, target_path=target.path)
+        volume = (await namespace.RenameVolume(request)).volume
+    # A deposed instance may have attached the volume just before it was renamed.
+    if volume.attached_node.startswith(_NODE_PREFIX):
+        await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=by_id, node=volume.attached_node))
+
+
+async def clean_up(run: TaskRun) -> None:
+    """Delete the temporary snapshot and any volume that remains at the staging path."""
+    await run.delete_temporary_snapshot()
+    if await get_restore_time(run.context) != run.task.restored_ms:
+        return
+    with suppress(NotFound):
+        await _fence_and_release(run)
+        await run.context.mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=_staged(run.task), force=True))
+
+
+async def clone(run: TaskRun) -> None:
+    """Have the MDS clone a volume within its pool, or turn the task into a full copy if the MDS asks for one."""
+    task = run.task
+    request = snapshots_pb2.CloneRequest(
+        source=snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=task.source.volume_id)),
+        target=mds_pb2.CreateVolumeRequest(path=task.target.path, owner=task.target.owner, create_parents=True),
+    )
+    try:
+        reply = await run.context.mds.snapshots.Clone(request)
+    except FullCopyRequired as error:
+        await run.save(kind="copy", step="snapshot", temporary_snapshot=True)
+        raise Aborted(f"the task continues as a full copy, because {error.what}") from error
+    await run.save(volume_id=reply.volume.id)
+
+
+async def flatten(run: TaskRun) -> None:
+    """If the clone is to become independent of its source, start that and wait for it."""
+    if not run.task.flatten:
+        return
+    reference = mds_pb2.VolumeRef(id=run.task.volume_id)
+    await run.context.mds.snapshots.Flatten(reference)
+    while (volume := await run.context.get_volume(reference)).dependent:
+        if (done := volume.size * volume.flatten_percent // 100) != run.task.done_bytes:
+            await run.save(done_bytes=done, total_bytes=volume.size)
+        await asyncio.sleep(_POLL_SECONDS)

@@ -1,0 +1,476 @@
+"""The format of backups, without I/O. docs/development/formats.md specifies it.
+
+A backup is a tree. Its *index* lists *pages*, each page lists *pieces* of data, and each names what is below it by its
+SHA-256. Pages and pieces are stored as *blobs* in larger objects, the *packs*, which the backups of a volume share.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import struct
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+import zstandard
+from msgspec import Meta
+from msgspec.structs import replace
+
+from curve_storage.crypto.encryption import CHECKSUM_BYTES, Cipher, Sealer
+from curve_storage.crypto.keyring import KEY_BYTES
+from curve_storage.errors import Corruption
+from curve_storage.fs.protocol.model import Number
+from curve_storage.model.backup_series import series_for
+from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
+
+T = TypeVar("T")
+PIECE_BYTES: Final = 256 * KiB
+"""The size of a volume's pieces. A changed block causes the upload of one whole piece."""
+MAX_PIECE_BYTES: Final = MiB
+VOLUME_PAGE_BYTES: Final = 256 * MiB
+"""The part of a volume that one page describes."""
+MAX_PACK_BYTES: Final = 32 * MiB
+MAX_HEADER_BYTES: Final = 64 * KiB
+"""An index's header lies within this many bytes from its start."""
+MAX_INDEX_BYTES: Final = GiB
+RECORDS_PER_SECTION: Final = 512
+"""The length of each section of an index's list but the last. msgspec blocks all threads while it handles one."""
+_MAX_SECTION_BYTES: Final = 128 * MiB
+_MAX_CREATED_MS: Final = 253_000_000_000_000
+"""A time in the year 9987. Python cannot represent dates after 9999."""
+_LOOKUP_BYTES: Final = 8
+_LENGTH: Final = struct.Struct("<I")
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+DATA_PACK: Final = b"p"
+LIST_PACK: Final = b"l"
+
+PackId = Annotated[bytes, Meta(min_length=17, max_length=17)]
+"""DATA_PACK or LIST_PACK, 12 bytes that identify the attempt that wrote the pack, and its number in that attempt."""
+Role = Literal["index", "checkpoint"]
+"""What an index is stored as. A checkpoint lacks data, so it must not be readable as the index of its backup."""
+
+
+class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
+    """The description of a backup. The fields are those of `Backup` in backups.proto."""
+
+    id: str
+    name: str = ""
+    cluster_id: str = ""
+    volume_id: Number = 0
+    volume_path: str = ""
+    owner: str = ""
+    pool: str = ""
+    size: Number = 0
+    sn: Number = 0
+    created_ms: Annotated[int, Meta(ge=0, le=_MAX_CREATED_MS)] = 0
+    labels: dict[str, str] = {}
+    volume_labels: dict[str, str] = {}
+    stored_bytes: Number = 0
+    uploaded_bytes: Number = 0
+    filesystem: str = ""
+    used_bytes: Number = 0
+    files: Number = 0
+    max_files: Number = 0
+    key: str = ""
+    source_encrypted: bool = False
+
+
+class Content(IntEnum):
+    """The kind of data that a page of a backup holds: volume blocks, file metadata or file data."""
+
+    VOLUME = 0
+    FILE_METADATA = 1
+    FILE_DATA = 2
+
+
+class Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The location of one stored copy of a piece of backup data: a byte range of a pack (an object in the store)."""
+
+    pack: PackId
+    offset: Annotated[int, Meta(ge=0, le=MAX_PACK_BYTES)]
+    length: Annotated[int, Meta(gt=0, le=2 * MAX_PIECE_BYTES)]
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A unit of a backup's content, which can be read and verified on its own.
+
+    Attributes:
+        number: In a volume, the piece's offset divided by PIECE_BYTES. Otherwise 0.
+        digest: The SHA-256 of its content.
+        blobs: Its stored copies. Zeros have none, data has one, and pages and file metadata have two.
+        hint: Lets the next backup recognize unchanged content without reading it (see `make_hint`).
+    """
+
+    number: Number
+    size: Annotated[int, Meta(gt=0, le=MAX_PIECE_BYTES)]
+    digest: bytes
+    blobs: Annotated[tuple[Blob, ...], Meta(max_length=2)]
+    hint: bytes
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """An entry of a backup's index, which describes a group of consecutive pieces of its content.
+
+    Attributes:
+        key: In a volume, the page's offset divided by VOLUME_PAGE_BYTES. In a directory, a hash of where it starts.
+        size: The total size of its pieces.
+        listing: The piece that holds the list of these pieces.
+        uses: The bytes that its pieces, without `listing`, take in each pack.
+    """
+
+    content: Content
+    key: Number
+    size: Annotated[int, Meta(ge=0, le=8 * GiB)]
+    listing: Piece
+    uses: dict[PackId, Number]
+
+    def packs(self) -> list[bytes]:
+        return [*self.uses, *(blob.pack for blob in self.listing.blobs)]
+
+
+class _Packs(msgspec.Struct, array_like=True, tag=1):
+    """The record of an index that has the key of one attempt, and the lengths of some of its packs."""
+
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    lengths: dict[PackId, Annotated[int, Meta(gt=0, le=MAX_PACK_BYTES)]]
+
+
+@dataclass
+class Index:
+    """Everything that is needed to read a backup.
+
+    Attributes:
+        keys: The key of the packs of each attempt, by `attempt_of`.
+        packs: The length of each pack that the backup uses.
+    """
+
+    header: BackupHeader
+    keys: dict[bytes, bytes] = field(default_factory=dict, repr=False)
+    packs: dict[bytes, int] = field(default_factory=dict)
+    pages: list[Page] = field(default_factory=list)
+
+    def cipher(self, pack: bytes) -> Cipher:
+        return Cipher(self.keys[attempt_of(pack)], encrypts=bool(self.header.key))
+
+    def used_bytes(self) -> Counter[bytes]:
+        """Return how many bytes the backup uses in each pack, which is an object that holds many pieces of data.
+
+        A stored copy counts once for each piece that it holds.
+        """
+        used = Counter[bytes]()
+        for page in self.pages:
+            used.update(page.uses)
+            used.update(uses_of([page.listing]))
+        return used
+
+
+def uses_of(pieces: Iterable[Piece]) -> dict[bytes, int]:
+    """Return how many bytes these pieces of backup data occupy in each pack (object in the backup target)."""
+    uses = Counter[bytes]()
+    for blob in {blob: None for piece in pieces for blob in piece.blobs}:
+        uses[blob.pack] += blob.length
+    return dict(uses)
+
+
+class SourcePiece(NamedTuple, Generic[T]):
+    """A piece of a snapshot that has not been read yet.
+
+    Attributes:
+        identity: Equal for two pieces only if their content is equal, whatever has happened to the cluster.
+        origin: What the source needs to read it.
+    """
+
+    number: int
+    size: int
+    identity: bytes
+    origin: T
+
+
+class SourcePage(NamedTuple, Generic[T]):
+    """A group of consecutive pieces of the snapshot that is being backed up, before they are read.
+
+    Two pages have the same `identity` only if all their pieces are equal, so an unchanged page need not be read.
+    """
+
+    content: Content
+    key: int
+    identity: bytes
+    progress_bytes: int
+    list_pieces: Callable[[], Sequence[SourcePiece[T]]]
+
+
+P = TypeVar("P", bound=Piece | SourcePiece[Any])
+
+
+def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]]:
+    """Yield the pieces in lists of at most `limit` bytes, which are transferred together."""
+    batch: list[P] = []
+    size = 0
+    for piece in pieces:
+        if batch and size + piece.size > limit:
+            yield batch
+            batch, size = [], 0
+        batch.append(piece)
+        size += piece.size
+    if batch:
+        yield batch
+
+
+# ---- IDs
+
+
+def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created_ms: int) -> str:
+    """Return a backup ID that consists of eight random bytes and a part that all backups of the volume share.
+
+    If the backup's name has a tag, which is a short hash of it, the random bytes must end with that tag (see
+    `client.backups.name_tag`).
+    """
+    return str(uuid.UUID(bytes=random + bytes.fromhex(series_for(cluster_id, volume_id, volume_created_ms))))
+
+
+def is_id(text: str) -> bool:
+    return _ID.fullmatch(text) is not None
+
+
+def series_of(backup_id: str) -> str:
+    """Return the part of a backup ID that all backups of one volume have in common. Only those share stored data."""
+    return backup_id[19:].replace("-", "")
+
+
+def uploader_of(backup_id: str) -> bytes:
+    """Return the random part of the ID, with which the ID of each attempt to upload this backup begins."""
+    return uuid.UUID(backup_id).bytes[:8]
+
+
+def with_tag(backup_ids: Iterable[str], tag: bytes) -> set[str]:
+    """Return the backup IDs that contain `tag`, the short hash of a backup name, and so may belong to that name."""
+    text = tag.hex("-", 2)
+    return {each for each in backup_ids if each.startswith(text, 9)}
+
+
+def attempt_of(pack: bytes) -> bytes:
+    """Return the ID of the upload attempt that wrote a pack. Each attempt has its own key."""
+    return pack[1:13]
+
+
+# ---- Hints
+
+
+def lookup_of(identity: bytes) -> bytes:
+    """Return the key under which a later backup looks up whether a piece of its source is already stored.
+
+    It is a short hash of the piece's identity, and is the beginning of the piece's hint (see `make_hint`).
+    """
+    return hashlib.sha256(b"lookup" + identity).digest()[:_LOOKUP_BYTES]
+
+
+def lookup_in(hint: bytes) -> bytes:
+    """Return the lookup key at the start of a hint, the value by which a later backup recognizes unchanged data."""
+    return hint[:_LOOKUP_BYTES]
+
+
+def make_hint(identity: bytes, digest: bytes) -> bytes:
+    """Return a hint, the value by which a later backup recognizes an unchanged piece of data without reading it.
+
+    It records that the source with this identity has the content with this digest. An identity is equal only for equal
+    content. That of a chunk or an object contains random numbers that never leave the cluster, so whoever changes a
+    plain backup cannot make later backups adopt other content for it.
+    """
+    return lookup_of(identity) + hashlib.sha256(b"proof" + identity + digest).digest()[:16]
+
+
+# ---- Packs
+
+
+class PackBuilder:
+    """Concatenates compressed and sealed pieces of backup data into a pack, which is uploaded as one object."""
+
+    def __init__(self, pack: bytes, cipher: Cipher) -> None:
+        self.id = pack
+        self.data = bytearray()
+        self._cipher = cipher
+
+    def add(self, compressed: bytes) -> Blob:
+        offset = len(self.data)
+        sealed = self._cipher.seal(_nonce(self.id, offset), compressed)
+        self.data += _LENGTH.pack(len(sealed))
+        self.data += sealed
+        return Blob(self.id, offset, len(self.data) - offset)
+
+
+def _nonce(pack: bytes, offset: int) -> bytes:
+    return pack[13:] + offset.to_bytes(8, "little")
+
+
+def compress(data: bytes) -> bytes:
+    return zstandard.ZstdCompressor(level=1).compress(data)
+
+
+def decompress(compressed: bytes, limit: int) -> bytes:
+    """Return the content of a Zstandard frame. Raise Corruption if it is invalid or exceeds `limit` bytes."""
+    try:
+        if not 0 <= zstandard.frame_content_size(compressed) <= limit:
+            raise Corruption("the decompressed data is larger than its limit")
+        return zstandard.ZstdDecompressor().decompress(compressed)
+    except zstandard.ZstdError as error:
+        raise Corruption(f"the stored data cannot be decompressed ({error})") from error
+
+
+def _unseal_blob(cipher: Cipher, pack: bytes, offset: int, stored: bytes) -> bytes:
+    if stored[: _LENGTH.size] != _LENGTH.pack(max(0, len(stored) - _LENGTH.size)):
+        raise Corruption("the stored data is truncated or damaged")
+    return cipher.unseal(_nonce(pack, offset), stored[_LENGTH.size :])
+
+
+def decode_blob(cipher: Cipher, piece: Piece, blob: Blob, stored: bytes) -> bytes:
+    """Decrypt, decompress and verify a stored copy of a piece of backup data. Raise Corruption if it is damaged."""
+    data = decompress(_unseal_blob(cipher, blob.pack, blob.offset, stored), piece.size)
+    if len(data) != piece.size or hashlib.sha256(data).digest() != piece.digest:
+        raise Corruption("the stored content does not match its hash")
+    return data
+
+
+def check_pack(cipher: Cipher, pack: bytes, length: int, data: bytes) -> None:
+    """Verify the length of a pack (an object with backup data), and authenticate each piece in it. Raise Corruption."""
+    if len(data) != length:
+        raise Corruption(f"the object has {len(data)} bytes instead of {length}")
+    offset = 0
+    while offset < length:
+        end = offset + _LENGTH.size + int.from_bytes(data[offset : offset + _LENGTH.size], "little")
+        _unseal_blob(cipher, pack, offset, data[offset:end])
+        offset = end
+
+
+# ---- Pages
+
+
+def encode_pieces(pieces: Sequence[Piece]) -> bytes:
+    return msgspec.msgpack.encode(pieces)
+
+
+def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
+    """Decode the stored list of the pieces in a backup's page. Raise Corruption unless it agrees with the index."""
+    pieces = decode(data, list[Piece])
+    if sum(piece.size for piece in pieces) != page.size or uses_of(pieces) != page.uses:
+        raise Corruption("a page of the backup does not match its entry in the index")
+    zeros = {(piece.size, piece.digest) for piece in pieces if not piece.blobs}
+    if any(hashlib.sha256(bytes(size)).digest() != digest for size, digest in zeros):
+        raise Corruption("a piece of the backup has content other than zeros, but no stored copy")
+    if page.content is Content.VOLUME:
+        start, end = page.key * VOLUME_PAGE_BYTES, min((page.key + 1) * VOLUME_PAGE_BYTES, index.header.size)
+        for piece in pieces:
+            if piece.size > PIECE_BYTES or not start <= piece.number * PIECE_BYTES <= end - piece.size:
+                raise Corruption("a piece of the backup lies outside its page or overlaps another")
+            start = (piece.number + 1) * PIECE_BYTES
+    return pieces
+
+
+# ---- Indexes
+
+
+def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
+    """Serialize an index. Characters of its description that cannot be printed are replaced."""
+    lengths: dict[bytes, list[dict[bytes, int]]] = {}
+    for pack, length in index.packs.items():
+        parts = lengths.setdefault(attempt_of(pack), [{}])
+        if len(parts[-1]) == RECORDS_PER_SECTION:
+            parts.append({})
+        parts[-1][pack] = length
+    records: list[_Packs | Page] = [_Packs(index.keys[key], part) for key, parts in lengths.items() for part in parts]
+    records += index.pages
+    starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
+    header = replace(_printable(index.header), key="")
+    sections, purpose = [], _purpose(role, header.id)
+    for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
+        envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
+        sections += [_LENGTH.pack(len(envelope)), envelope]
+        purpose = envelope[-CHECKSUM_BYTES:]
+    return b"".join(sections)
+
+
+def header_length(data: bytes) -> int:
+    """Return how many bytes `decode_header` needs of an index that begins with `data`."""
+    return min(MAX_HEADER_BYTES, _LENGTH.size + int.from_bytes(data[: _LENGTH.size], "little"))
+
+
+def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> BackupHeader:
+    """Decode and validate the beginning of an index. Raise Corruption, NewerVersion or WrongKey."""
+    body, key = next(_sections(data, _purpose(role, backup_id), sealer))
+    header = decode(decompress(body, MAX_HEADER_BYTES), BackupHeader)
+    if header.id != backup_id or not header.name or header != _printable(header):
+        raise Corruption("the backup's description is invalid")
+    return replace(header, key=key)
+
+
+def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> Index:
+    """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
+    index, left = Index(decode_header(data, backup_id, sealer, role)), MAX_INDEX_BYTES
+    sections = _sections(data, _purpose(role, backup_id), sealer)
+    next(sections)
+    for body, key in sections:
+        if key != index.header.key:
+            raise Corruption("the sections of the index have different keys")
+        left -= len(section := decompress(body, min(left, _MAX_SECTION_BYTES)))
+        for record in (records := decode(section, list[_Packs | Page])):
+            if isinstance(record, Page):
+                _check_page(index, record)
+                index.pages.append(record)
+            else:
+                index.packs |= record.lengths
+                index.keys |= dict.fromkeys(map(attempt_of, record.lengths), record.key)
+        if len(records) != RECORDS_PER_SECTION:
+            break
+    return index
+
+
+def _check_page(index: Index, page: Page) -> None:
+    if not (page.listing.blobs and all(map(index.packs.__contains__, page.packs()))):
+        raise Corruption("the backup uses a data object (pack) that the index does not list")
+    if (page.content is Content.VOLUME) == bool(index.header.filesystem):
+        raise Corruption("the index mixes a volume and files")
+    if page.content is Content.VOLUME and index.pages and page.key <= index.pages[-1].key:
+        raise Corruption("the index's pages are out of order")
+
+
+def _purpose(role: Role, backup_id: str) -> bytes:
+    return f"{role}/{backup_id}".encode()
+
+
+def _sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
+    """Yield the message and the key of each section, each of which is bound to the one before it."""
+    start = 0
+    while True:
+        body = start + _LENGTH.size
+        start = body + int.from_bytes(data[start:body], "little")
+        if len(data) < start:
+            raise Corruption("the stored data is truncated or damaged")
+        yield sealer.unseal(data[body:start], purpose)
+        purpose = data[start - CHECKSUM_BYTES : start]
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Decode MessagePack from the store. Raise Corruption unless it is a valid `kind`."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise Corruption(f"the stored data cannot be decoded ({printable(str(error))[:200]})") from error
+
+
+def printable(text: str) -> str:
+    """Replace the characters with which stored text could start a new line or control a terminal."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else "\ufffd" for each in text)
+
+
+def _printable(header: BackupHeader) -> BackupHeader:
+    changes: dict[str, object] = {}
+    for name, value in msgspec.structs.asdict(header).items():
+        if isinstance(value, str):
+            changes[name] = printable(value)
+        elif isinstance(value, dict):
+            changes[name] = {printable(label): printable(text) for label, text in value.items()}
+    return replace(header, **changes)

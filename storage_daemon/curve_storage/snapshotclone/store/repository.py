@@ -1,0 +1,540 @@
+"""Read, write and list the objects of the backups in a store. Everything that is read is validated here.
+
+An object store cannot fence a deposed instance, so the layout makes its late requests harmless. A pack's name contains
+a random ID of the attempt that wrote it. It is therefore never written with other content, and never used again after
+it has become garbage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import uuid
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Final, TypeVar
+
+from curve_storage.aio.pacing import batches, cooperatively
+from curve_storage.aio.tasks import gather_or_cancel, ignore_exception
+from curve_storage.crypto.encryption import Sealer, WrongKey
+from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
+from curve_storage.objectstore.api import DirectoryListingStore
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader, Blob, Index, Page, Piece, Role
+from curve_storage.snapshotclone.store.known_backups import KnownBackups, without_traceback
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import KiB
+
+T = TypeVar("T")
+PREFIX: Final = "volume-backups"
+"""The directory below the configured location that holds all objects."""
+UNREADABLE: Final = (Corruption, NewerVersion, WrongKey)
+"""The errors for an object that exists but cannot be used."""
+DAMAGED: Final = "damaged-"
+"""The start of the name of a marker for a pack that later backups must not use. The pack's name follows."""
+MARKS: Final = "marks-"
+"""The start of the name of the collector's list of a series' unused objects."""
+_CHECKPOINT: Final = "checkpoint-"
+_OBJECT: Final = re.compile(r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|marks)-[0-9a-f]{16}")
+_SERIES_DIRECTORY: Final = re.compile(r"data-([0-9a-f]{16})/")
+_DELETE_BATCH: Final = 500
+_DELETE_PAUSES: Final = (1.0, 4.0, 0.0)
+"""The seconds to wait after each attempt to delete an index."""
+_PARALLEL_READS: Final = 8
+_MAX_GAP_BYTES: Final = 64 * KiB
+"""Blobs of a pack that are at most this far apart are read with one request."""
+_LISTING_SECONDS_PER_PAGE: Final = 2.0
+"""For how long the list of backups is reused, for each full 1,000 of them. This bounds the rate of requests."""
+_USUAL_HEADER_BYTES: Final = 4 * KiB
+
+_damaged = metrics.counter(
+    "curve_snapshotclone_damaged_objects_total", "Times that a backup object was found to be missing or damaged"
+)
+_verified = metrics.counter("curve_snapshotclone_verified_bytes_total", "Stored data that was read only to verify it")
+log = logs.get("snapshotclone")
+
+
+def pack_name(pack: bytes) -> str:
+    """Return the object name of a pack of backup data, within the directory that a volume's backups share."""
+    return ("pack-" if pack.startswith(format.DATA_PACK) else "list-") + pack[1:].hex()
+
+
+def checkpoint_name(backup_id: str) -> str:
+    """Return the name of the object that records a backup's upload progress, which is the first that it writes.
+
+    The name is relative to the directory that the volume's backups share.
+    """
+    return _CHECKPOINT + format.uploader_of(backup_id).hex()
+
+
+def is_written_by(name: str, backup_id: str) -> bool:
+    """Return whether the object with this name, a progress record or a pack of data, was uploaded by this backup."""
+    return name.partition("-")[2].startswith(format.uploader_of(backup_id).hex())
+
+
+def backups_among(series: str, names: Iterable[str]) -> set[str]:
+    """Return the IDs of a volume's backups that have begun to upload, judging by the names of its backup objects."""
+    return {str(uuid.UUID(name.removeprefix(_CHECKPOINT) + series)) for name in names if name.startswith(_CHECKPOINT)}
+
+
+class Repository:
+    """The backups in one store. Every method raises Unavailable if a request fails or exceeds `timeout` seconds.
+
+    A *series* is the directory of the objects that the backups of one volume share.
+    """
+
+    def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer | None = None) -> None:
+        self._store = store
+        self._timeout = timeout
+        self._sealer = sealer or Sealer()
+        self._prepared = False
+        self.known = KnownBackups()
+        self._deleted_during_listing: set[str] = set()
+        self._listing: asyncio.Task[None] | None = None
+        self._listing_due = self._listing_expires = 0.0
+        self._has_large_listing = False
+        """Whether the last listing has succeeded and had at least one full page."""
+        self._probe_name = secrets.token_hex(8)
+        self.where = store.where
+
+    @property
+    def sealer(self) -> Sealer:
+        return self._sealer
+
+    @sealer.setter
+    def sealer(self, sealer: Sealer) -> None:
+        if sealer != self._sealer:
+            self._sealer = sealer
+            self.known.invalidate_all()
+
+    # ---- Indexes
+
+    async def list_ids(self, series: str = "", name: str = "") -> set[str]:
+        """Return the IDs of the complete backups in the store.
+
+        `series` limits them to the backups of one volume. `name` excludes those that are known to have another name.
+        In a store with thousands of backups, changes by other processes take up to some minutes to appear.
+        """
+        if listing := self._renew_listing():
+            await asyncio.shield(listing)
+        return self.known.select(series, name)
+
+    async def update_known(self) -> None:
+        """Refresh the cached list of backups (`known`), without waiting for a large store to be listed again.
+
+        Such a listing takes longer than a diagnosis waits. For as long as the store answers, the result of the previous
+        listing stands in, with the changes of this process. It is at most as old as the collector's last pass.
+        """
+        if listing := self._renew_listing():
+            await (self.check_listing() if self._has_large_listing else asyncio.shield(listing))
+
+    def _renew_listing(self) -> asyncio.Task[None] | None:
+        """Start a listing if one is due, and return it if the previous one has expired."""
+        if (now := asyncio.get_running_loop().time()) < self._listing_due:
+            return None
+        if self._listing is None or self._listing.done():
+            if self._listing is None or self._listing.cancelled() or self._listing.exception():
+                self._has_large_listing = False
+            # It is a task, because a long listing must be able to finish although each of its callers gives up earlier.
+            self._listing = asyncio.create_task(self._list_indexes())
+            self._listing.add_done_callback(ignore_exception)
+        return self._listing if now >= self._listing_expires else None
+
+    def expire_listing(self) -> None:
+        """Make `list_ids` ask the store again, because another instance may have changed it."""
+        self._listing, self._listing_due, self._listing_expires = None, 0.0, 0.0
+
+    async def _list_indexes(self) -> None:
+        self._deleted_during_listing = deleted = set[str]()
+        listed = {name async for name in cooperatively(await self._list("index")) if format.is_id(name)}
+        # A listing can be wrong, so a known backup counts as deleted only when a request for it says so.
+        for backup_id in self.known.select() - listed:
+            if not await self.has_index(backup_id):
+                self.known.remove(backup_id)
+        async for backup_id in cooperatively(listed):
+            if backup_id not in deleted:
+                self.known.add(backup_id)
+        # In a busy store, the next listing ends before this one expires, so nobody waits for it.
+        now, seconds = asyncio.get_running_loop().time(), len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
+        self._listing_due, self._listing_expires = now + seconds, now + 2 * seconds
+        self._has_large_listing = seconds > 0
+
+    async def has_index(self, backup_id: str) -> bool:
+        try:
+            with suppress(Corruption):
+                await self._get(f"index/{backup_id}", 0, 1)
+        except NotFound:
+            return False
+        return True
+
+    async def read_header(self, backup_id: str) -> BackupHeader:
+        """Return a backup's description, from a cache if possible. Raise NotFound or one of UNREADABLE."""
+        if refusal := self.known.refusals.get(backup_id):
+            raise without_traceback(refusal)
+        if (header := self.known.headers.get(backup_id)) is None:
+            try:
+                with self._naming(name := _index_path(backup_id, "index")):
+                    data = await self._get(name, 0, _USUAL_HEADER_BYTES)
+                    if (length := format.header_length(data)) > len(data):
+                        data = await self._get(name, 0, length)
+                    header = format.decode_header(data, backup_id, self.sealer)
+            except (NewerVersion, WrongKey) as error:
+                # A missing key affects all earlier backups, which each new one would otherwise read again.
+                self.known.refuse(backup_id, error)
+                raise
+            self.known.describe(header)
+        return header
+
+    async def read_index(self, backup_id: str) -> Index:
+        """Return a backup's index. Raise NotFound or one of UNREADABLE."""
+        try:
+            try:
+                index = await self._read_index(backup_id, "index")
+            except Corruption:
+                # The first reply may have been damaged on its way.
+                index = await self._read_index(backup_id, "index")
+        except Corruption as error:
+            self.known.invalidate(backup_id)
+            _report(error)
+            raise
+        if backup_id in self.known.refusals:
+            self.known.invalidate(backup_id)
+        return index
+
+    async def _read_index(self, backup_id: str, role: Role) -> Index:
+        with self._naming(name := _index_path(backup_id, role)):
+            data = await self._get(name, 0, format.MAX_INDEX_BYTES)
+            return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
+
+    async def write_index(self, index: Index, sealer: Sealer) -> None:
+        """Store a backup's index, which lists its content. This makes the backup visible."""
+        await self._write_index(index, sealer, "index")
+        self.known.add(index.header.id)
+        self.known.invalidate(index.header.id)
+
+    async def _write_index(self, index: Index, sealer: Sealer, role: Role) -> None:
+        data = await asyncio.to_thread(format.encode_index, index, sealer, role)
+        await self._put(_index_path(index.header.id, role), data)
+
+    async def delete_index(self, backup_id: str) -> None:
+        """Delete a backup, whose packs stay until the collector finds them unused.
+
+        Raises:
+            PermissionDenied: The store serves the index but does not delete it, so the backup remains intact.
+        """
+        for pause in _DELETE_PAUSES:
+            cause = "the store reports success but keeps the object"
+            try:
+                await self._limited(self._store.delete([f"index/{backup_id}"]))
+            except Unavailable as error:
+                cause = error.what
+            if not await self.has_index(backup_id):
+                self._deleted_during_listing.add(backup_id)
+                self.known.remove(backup_id)
+                return
+            await asyncio.sleep(pause)
+        raise PermissionDenied(
+            f"cannot delete the backup, which can still be restored: {cause}",
+            where=f"{self.where}/index/{backup_id}",
+            todo="Check whether the store's credentials, policy and object lock allow deletions, and delete it again",
+        )
+
+    # ---- Checkpoints
+
+    async def write_checkpoint(self, index: Index, sealer: Sealer) -> None:
+        """Store the part of a backup that has been uploaded so far."""
+        await self._write_index(index, sealer, "checkpoint")
+
+    async def read_checkpoint(self, backup_id: str) -> Index | None:
+        """Return what earlier attempts of a backup have uploaded, or None if that record is missing or unreadable."""
+        with suppress(NotFound, *UNREADABLE):
+            return await self._read_index(backup_id, "checkpoint")
+        return None
+
+    # ---- Packs
+
+    async def write_pack(self, series: str, pack: bytes, data: bytearray) -> None:
+        await self._put(_path(series, pack_name(pack)), memoryview(data))
+
+    async def read_blobs(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
+        """Download and verify the given stored copies of pieces of backup data, and return their contents.
+
+        For a damaged copy, the result has an error that names its object, and later backups do not use that object.
+        """
+        results: dict[int, bytes | Corruption] = {}
+        runs = _adjacent_runs([blob for _, blob in wanted])
+
+        async def read_runs() -> None:
+            for run in runs:
+                # The first reply may have been damaged on its way.
+                for _ in range(2):
+                    results.update(zip(run, await self._read_run(index, [wanted[each] for each in run]), strict=True))
+                    if not (run := [each for each in run if isinstance(results[each], Corruption)]):
+                        break
+
+        await gather_or_cancel(read_runs() for _ in range(min(_PARALLEL_READS, len(wanted))))
+        failed = {wanted[number][1].pack: each for number, each in results.items() if isinstance(each, Corruption)}
+        for pack, error in failed.items():
+            await self._mark_damaged(index, pack, error)
+        return [results[number] for number in range(len(wanted))]
+
+    async def _read_run(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
+        pack, start = wanted[0][1].pack, wanted[0][1].offset
+        name, end = _pack_path(index, pack), max(blob.offset + blob.length for _, blob in wanted)
+        try:
+            stored = await self._get_pack(name, start, end - start)
+        except Corruption as error:
+            return [self._named(error, name)] * len(wanted)
+
+        def decode(piece: Piece, blob: Blob) -> bytes | Corruption:
+            try:
+                return format.decode_blob(cipher, piece, blob, stored[blob.offset - start :][: blob.length].tobytes())
+            except Corruption as error:
+                return self._named(error, name)
+
+        cipher = index.cipher(pack)
+        return await asyncio.to_thread(lambda: [decode(piece, blob) for piece, blob in wanted])
+
+    async def read_pieces(self, index: Index, pieces: Sequence[Piece]) -> list[bytes | Corruption]:
+        """Return the verified content of each piece from any of its blobs, or the error that names its object."""
+        results: dict[int, bytes | Corruption] = {}
+        for copy in range(2):
+            numbers = [
+                number
+                for number, piece in enumerate(pieces)
+                if copy < len(piece.blobs) and not isinstance(results.get(number), bytes)
+            ]
+            wanted = [(pieces[number], pieces[number].blobs[copy]) for number in numbers]
+            results.update(zip(numbers, await self.read_blobs(index, wanted), strict=True))
+        return [results[number] if piece.blobs else bytes(piece.size) for number, piece in enumerate(pieces)]
+
+    async def read_page(self, index: Index, page: Page) -> list[Piece]:
+        """Return the pieces of a page. Raise Corruption, naming the object, if they cannot be read."""
+        (data,) = await self.read_pieces(index, [page.listing])
+        if isinstance(data, Corruption):
+            raise data
+        with self._naming(f"index/{index.header.id}"):
+            return format.decode_pieces(index, page, data)
+
+    async def verify_pack(self, index: Index, pack: bytes) -> bool:
+        """Read a whole pack and return whether it is intact. If it is not, later backups do not use it."""
+        name, length = _pack_path(index, pack), index.packs[pack]
+        for _ in range(2):
+            try:
+                data = (await self._get_pack(name, 0, length + 1)).tobytes()
+                _verified.inc(len(data))
+                await asyncio.to_thread(format.check_pack, index.cipher(pack), pack, length, data)
+            except Corruption as error:
+                damage = self._named(error, name)
+            else:
+                return True
+        await self._mark_damaged(index, pack, damage)
+        return False
+
+    async def find_unusable(self, index: Index, objects: Mapping[str, int]) -> set[bytes]:
+        """Return the packs (data objects) of a backup that are marked as damaged, or are missing or truncated.
+
+        `objects` has the names and sizes that `list_objects` has returned.
+        """
+        unusable = set()
+        async for pack, length in cooperatively(index.packs.items()):
+            name = pack_name(pack)
+            if DAMAGED + name in objects or (objects.get(name) != length and not await self._has_length(index, pack)):
+                unusable.add(pack)
+        return unusable
+
+    async def _has_length(self, index: Index, pack: bytes) -> bool:
+        with suppress(Corruption):
+            if len(await self._get_pack(_pack_path(index, pack), index.packs[pack] - 1, 2)) == 1:
+                return True
+        return await self.verify_pack(index, pack)
+
+    async def _mark_damaged(self, index: Index, pack: bytes, error: Corruption) -> None:
+        _report(error)
+        # The credentials may allow only reading. A marker needs no authentication, since it only causes more uploads.
+        with suppress(CurveError):
+            await self._put(_path(format.series_of(index.header.id), DAMAGED + pack_name(pack)), b"")
+
+    async def _get_pack(self, name: str, offset: int, length: int) -> memoryview:
+        try:
+            return memoryview(await self._limited(self._store.get(name, offset, length)))
+        except NotFound:
+            raise Corruption("it is missing") from None
+
+    # ---- Series
+
+    async def next_series(self, after: str) -> str | None:
+        """Return the next series ID after `after` that has a known backup or any object, or None.
+
+        A series is the set of backups of one volume.
+        """
+        await self._prepare()
+        found = {series for series in self.known.by_series if series > after}
+        start = f"data-{after}/z" if after else ""
+        while page := await self._limited(self._store.listing(start)):
+            listed = {match[1] for name, _ in page if (match := _SERIES_DIRECTORY.match(name)) and match[1] > after}
+            if listed or not start < page[-1][0] < "data.":
+                found |= listed
+                break
+            start = page[-1][0]
+        return min(found, default=None)
+
+    async def list_objects(self, series: str) -> dict[str, int]:
+        """Return the names and sizes of the objects of a series. Names that the format does not define are left out."""
+        listed = await self._list(f"data-{series}")
+        return {name: size async for name, size in cooperatively(listed.items()) if _OBJECT.fullmatch(name)}
+
+    async def delete_objects(self, series: str, names: Iterable[str]) -> None:
+        async for batch in batches(names, _DELETE_BATCH):
+            await self._limited(self._store.delete([_path(series, name) for name in batch]))
+
+    async def write_sealed(self, series: str, name: str, message: bytes) -> None:
+        """Store a message among a volume's backup objects, compressed and sealed to be valid only at this name."""
+        path, sealer = _path(series, name), self.sealer
+        await self._put(path, await asyncio.to_thread(lambda: sealer.seal(format.compress(message), path.encode())))
+
+    async def read_sealed(self, series: str, name: str, limit: int) -> bytes:
+        """Read, verify and decompress a message of at most `limit` bytes from among a volume's backup objects.
+
+        It must have been stored by `write_sealed`. Raises NotFound or one of UNREADABLE.
+        """
+        with self._naming(path := _path(series, name)):
+            data, sealer = await self._get(path, 0, limit), self.sealer
+            return await asyncio.to_thread(lambda: format.decompress(sealer.unseal(data, path.encode())[0], limit))
+
+    # ---- The store
+
+    async def check_listing(self) -> None:
+        """Make one cheap request, to find out whether the store answers."""
+        await self._prepare()
+        await self._limited(self._store.listing("", directory="probe"))
+
+    async def probe(self) -> CurveError | None:
+        """Write, list and read an object, and return the error if the store answers but accepts no writes.
+
+        Raises:
+            Unavailable: The store does not answer, or does not list or return what it has accepted.
+        """
+        await self.check_listing()
+        name, content = f"probe/{self._probe_name}", secrets.token_bytes(32)
+        try:
+            await self._put(name, content)
+        except CurveError as error:
+            await self.check_listing()
+            return error
+        try:
+            if (await self._list("probe")).get(self._probe_name) != len(content):
+                fault = "does not list an object that it has just stored"
+            elif await self._get(name, 8, 16) != content[8:24]:
+                fault = "does not return the requested range of an object"
+            else:
+                return None
+        except (NotFound, Corruption):
+            fault = "does not return an object that it has just stored"
+        finally:
+            with suppress(CurveError):
+                await self._limited(self._store.delete([name]))
+        raise Unavailable(
+            f"cannot keep backups in this store: it {fault}",
+            where=self.where,
+            todo="Use a store with consistent listings and range reads, and bypass any cache in front of it",
+        )
+
+    async def _list(self, directory: str) -> dict[str, int]:
+        await self._prepare()
+        return await list_directory(self._store, directory, self._timeout)
+
+    async def _get(self, name: str, offset: int, length: int) -> bytes:
+        await self._prepare()
+        return bytes(await self._limited(self._store.get(name, offset, length)))
+
+    async def _put(self, name: str, data: bytes | memoryview) -> None:
+        await self._prepare()
+        await self._limited(self._store.put(name, data))
+
+    async def _prepare(self) -> None:
+        # This happens only once, because a directory that disappears later is an outage and not an empty store.
+        if not self._prepared:
+            await self._limited(self._store.prepare())
+            self._prepared = True
+
+    async def _limited(self, request: Awaitable[T]) -> T:
+        return await within(self._timeout, request, self.where)
+
+    def _named(self, error: Corruption, name: str) -> Corruption:
+        return Corruption(
+            f"cannot use this backup object: {error.what}",
+            where=f"{self.where}/{name}",
+            todo=error.todo
+            or "Recover the object from a copy of the store, use another backup, or restore what is left with "
+            "`curve backup restore --partial`",
+        )
+
+    @contextmanager
+    def _naming(self, name: str) -> Iterator[None]:
+        """Add the object's name to errors about the content of an index or a sealed message."""
+        try:
+            yield
+        except UNREADABLE as error:
+            todo = error.todo or "Recover the object from a copy of the store, or use another backup"
+            raise type(error)(
+                f"cannot use this backup object: {error.what}", where=f"{self.where}/{name}", todo=todo
+            ) from error
+
+
+def _report(error: Corruption) -> None:
+    _damaged.inc()
+    log.error("found a missing or damaged backup object", error=str(error))
+
+
+def _path(series: str, name: str) -> str:
+    return f"data-{series}/{name}"
+
+
+def _pack_path(index: Index, pack: bytes) -> str:
+    return _path(format.series_of(index.header.id), pack_name(pack))
+
+
+def _index_path(backup_id: str, role: Role) -> str:
+    return f"index/{backup_id}" if role == "index" else _path(format.series_of(backup_id), checkpoint_name(backup_id))
+
+
+def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:
+    """Yield the positions of the blobs that one request can read, in the order of their offsets."""
+    run: list[int] = []
+    for position in sorted(range(len(blobs)), key=lambda each: (blobs[each].pack, blobs[each].offset)):
+        blob, last = blobs[position], blobs[run[-1] if run else position]
+        if blob.pack != last.pack or blob.offset > last.offset + last.length + _MAX_GAP_BYTES:
+            yield run
+            run = []
+        run.append(position)
+    if run:
+        yield run
+
+
+async def list_directory(store: DirectoryListingStore, directory: str, timeout: float) -> dict[str, int]:
+    """Return the sizes of the objects in a directory, by their names within it. `timeout` is for each page."""
+    found: dict[str, int] = {}
+    after, prefix = "", f"{directory}/"
+    while page := await within(timeout, store.listing(after, directory=directory), store.where):
+        if (last := max(name for name, _ in page)) <= after:
+            raise Unavailable(
+                "the store repeats a page of a listing", where=store.where, todo="Check the store and any proxy"
+            )
+        found.update((name.removeprefix(prefix), size) for name, size in page if name.startswith(prefix))
+        after = last
+    return found
+
+
+async def within(seconds: float, request: Awaitable[T], where: str) -> T:
+    """Return the result of a request to the store at `where`, or raise Unavailable after `seconds`."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await request
+    except TimeoutError:
+        raise Unavailable(
+            f"the backup target did not respond within {seconds:g} s",
+            where=where,
+            todo="Check the store and the connection to it",
+        ) from None

@@ -1,0 +1,256 @@
+"""List and look up backups, combining the indexes in the store with the tasks that are changing them."""
+
+from __future__ import annotations
+
+import heapq
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from msgspec.structs import asdict
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.backups import name_tag
+from curve_storage.errors import CurveError, InvalidArgument, NotFound
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.snapshotclone.state.tasks import Task, TaskError
+from curve_storage.snapshotclone.state.verifications import Verification
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.store.repository import UNREADABLE, within
+from curve_storage.snapshotclone.tasks.runner import TaskRunner
+
+_TIMEOUT_SECONDS = 20.0
+"""How long a lookup waits for the store. It is shorter than the clients' deadline, so that they learn the cause."""
+_PARALLEL_READS = 32
+BACKUPS_PER_PAGE = 2000
+
+Stored = dict[str, BackupHeader | CurveError]
+"""The description of some backups, or why it cannot be read, by their IDs."""
+Filter = Callable[[BackupHeader], bool]
+"""Selects backups. An unreadable one has nothing but its ID."""
+
+
+def error_message(error: TaskError | None) -> pb.Error | None:
+    return pb.Error(**asdict(error)) if error else None
+
+
+def task_state(task: Task) -> pb.State.ValueType:
+    if not task.ended:
+        return pb.STATE_RUNNING
+    return pb.STATE_FAILED if task.error else pb.STATE_DONE
+
+
+def _backup_state(task: Task) -> pb.State.ValueType:
+    """Return the state of the backup that a task creates or deletes."""
+    if task.kind == "delete":
+        return pb.STATE_DONE if task.error else pb.STATE_DELETING
+    return task_state(task)
+
+
+class Catalog:
+    """The backups as clients see them. Methods raise Unavailable if they need the store and cannot read it."""
+
+    def __init__(self, context: TermContext, runner: TaskRunner) -> None:
+        self._context = context
+        self._runner = runner
+
+    async def list_backups(self, *, series: str = "", name: str = "") -> list[pb.Backup]:
+        """Return the backups in order of ID. `series` and `name` narrow the search."""
+        return (await self.list_page(lambda header: True, series=series, name=name, limit=sys.maxsize))[0]
+
+    async def list_page(
+        self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
+    ) -> tuple[list[pb.Backup], bool]:
+        """Return one page of backups in order of ID, and whether more may follow.
+
+        The page starts after the ID `after`, and has about `limit` backups, or BACKUPS_PER_PAGE by default.
+        An unreadable backup matches a `name` whose tag is in its ID.
+        """
+        tag = name_tag(name)
+
+        def matches(header: BackupHeader) -> bool:
+            may_have_name = bool(tag and not header.name and format.with_tag([header.id], tag))
+            return (may_have_name or name in ("", header.name)) and wanted(header)
+
+        # A task that finishes during the listing must not be missed both there and among the tasks.
+        before, repository, limit = self._list_changing(), self._context.repository, limit or BACKUPS_PER_PAGE
+
+        async def read() -> Stored:
+            ids = await repository.list_ids(series, name) - self._list_changing()
+            return await self._read_stored([key for key in ids if key > after], matches, limit)
+
+        stored = await within(_TIMEOUT_SECONDS, read(), repository.where)
+        last = max(stored) if len(stored) >= limit else None
+        found = {key: _describe_stored(key, each) async for key, each in cooperatively(stored.items())}
+        for task_id in (before | self._list_changing()) & self._context.table.tasks.keys():
+            task = self._runner.get(task_id)
+            if (
+                matches(task.source)
+                and after < task_id <= (last or task_id)
+                and series in ("", format.series_of(task_id))
+            ):
+                found[task_id] = self.describe(task)
+                if found[task_id].state == pb.STATE_DELETING and task.ended:
+                    del found[task_id]
+        return [found[key] for key in sorted(found)], last is not None
+
+    async def list_complete(self, wanted: Filter) -> list[BackupHeader]:
+        """Return the complete backups in any order. This costs much less than `list_backups`, and may wait longer."""
+        ids = await self._context.repository.list_ids() - self._list_changing()
+        stored = await self._read_stored(list(ids), wanted)
+        return [each for each in stored.values() if isinstance(each, BackupHeader)]
+
+    async def list_latest(self) -> list[pb.LatestBackup]:
+        """Return, for each volume or quota directory, all its damaged backups and its newest one of each other kind.
+
+        Those kinds are running, failed, unreadable, unverified, and verified as intact. Once the descriptions are
+        cached, the cost depends on the number of series, tasks and damaged backups, and not of healthy backups.
+        """
+        before, repository = self._list_changing(), self._context.repository
+        known = repository.known
+
+        verified = await self._context.verifications.read()
+        fresh = await within(_TIMEOUT_SECONDS, self._read_unread(), repository.where)
+        # As in `list_page`, a task that has finished during the listing still describes its backup.
+        changing = (before | self._list_changing()) & self._context.table.tasks.keys()
+        tasks = {key: self._runner.get(key) for key in changing}
+        newest: dict[tuple[object, ...], tuple[int, str, Task | BackupHeader | CurveError]] = {}
+
+        def consider(key: str, source: Task | BackupHeader | CurveError) -> None:
+            if isinstance(source, Task):
+                state, taken = _backup_state(source), source.source.created_ms
+            elif isinstance(source, BackupHeader):
+                state, taken = pb.STATE_DONE, source.created_ms
+            else:
+                state, taken = pb.STATE_UNSPECIFIED, 0
+            # Backups share data, so one lost object can damage many. None of them may hide another.
+            is_damaged = key in verified and verified[key].is_damaged
+            kind = (key,) if is_damaged else (format.series_of(key), state, key in verified)
+            if state != pb.STATE_DELETING and (kind not in newest or (taken, key) > newest[kind][:2]):
+                newest[kind] = taken, key, source
+
+        # This part does not pause, because a backup that left the cache meanwhile would seem not to exist.
+        for key, task in tasks.items():
+            consider(key, task)
+        keys = [*fresh, *verified]
+        for series in known.by_series:
+            unverified = (each.id for each in known.newest_first(series) if each.id not in verified)
+            for ids in (unverified, known.refused_in(series)):
+                keys += islice((key for key in ids if key not in tasks), 1)
+        for key in keys:
+            if key not in tasks and (stored := known.headers.get(key) or known.refusals.get(key) or fresh.get(key)):
+                consider(key, stored)
+        return [
+            _abridge(self.describe(each) if isinstance(each, Task) else _describe_stored(key, each), verified.get(key))
+            async for _, key, each in cooperatively(newest.values())
+        ]
+
+    async def find(self, reference: str) -> pb.Backup:
+        """Return the backup with an ID or a name of the form /volume@name or filesystem/directory@name."""
+        path, _, name = reference.rpartition("@")
+        if format.is_id(reference):
+            # An unfinished backup can be inspected and cancelled even while the store is unreachable.
+            if reference in self._list_changing() and not (task := self._runner.get(reference)).ended:
+                return self.describe(task)
+            found, _ = await self.list_page(lambda header: header.id == reference, series=format.series_of(reference))
+            if not found and reference not in self._list_changing():
+                # The listing may be wrong or out of date.
+                reading = self._read_stored([reference], lambda header: True)
+                stored = await within(_TIMEOUT_SECONDS, reading, self._context.repository.where)
+                found = [_describe_stored(key, each) for key, each in stored.items()]
+        elif "/" in path:
+            found = [
+                each for each in await self.list_backups(name=name) if (each.volume_path, each.name) == (path, name)
+            ]
+            found = [each for each in found if each.state in (pb.STATE_RUNNING, pb.STATE_DONE)] or found[:1]
+        else:
+            raise InvalidArgument(
+                f"{reference[:80]!r} does not name a backup",
+                todo="Give its ID, /VOLUME@NAME or FILESYSTEM/DIRECTORY@NAME",
+            )
+        if not found:
+            raise NotFound("there is no such backup", where=reference[:300], todo="List them: curve backup list")
+        if len(found) > 1:
+            raise InvalidArgument(
+                "several volumes have had this path and a backup with this name",
+                where=reference,
+                todo=f"Give the ID instead: {', '.join(each.id for each in found[:5])}",
+            )
+        return found[0]
+
+    def describe(self, task: Task) -> pb.Backup:
+        """Return the backup that a task creates or deletes."""
+        return pb.Backup(
+            **asdict(task.source),
+            state=_backup_state(task),
+            percent=task.percent,
+            error=error_message(self._runner.get_error(task)),
+        )
+
+    def _list_changing(self) -> set[str]:
+        """Return the IDs of the backups whose state is decided by their task and not by the store."""
+        return {
+            task.id
+            for task in self._context.table.tasks.values()
+            if (task.kind == "delete" and not task.error)
+            or (task.kind == "backup" and task_state(task) != pb.STATE_DONE)
+        }
+
+    async def _read_unread(self) -> Stored:
+        """Read and return all descriptions that are not cached, including those that leave the cache meanwhile."""
+        repository = self._context.repository
+        await repository.update_known()
+        found: Stored = {}
+        attempted: set[str] = set()
+        while ids := [key for key in repository.known.list_unread() if key not in attempted]:
+            attempted.update(ids)
+            found |= await self._read_stored(ids, lambda header: True)
+        return found
+
+    async def _read_stored(self, ids: list[str], wanted: Filter, limit: int = sys.maxsize) -> Stored:
+        """Return the descriptions of up to about `limit` wanted backups, reading them in the order of their IDs."""
+        repository, known = self._context.repository, self._context.repository.known
+        heapq.heapify(ids)
+        found: Stored = {}
+
+        def take() -> Iterator[str]:
+            while ids and len(found) < limit:
+                yield heapq.heappop(ids)
+
+        async def look_up(key: str) -> BackupHeader | CurveError:
+            # After a restart, all requests need the same descriptions, each of which should be downloaded once.
+            async with self._context.lock(f"description of {key}"):
+                try:
+                    return await repository.read_header(key)
+                except UNREADABLE as error:
+                    return error
+
+        async def read() -> None:
+            # Reading a cached header does not let other tasks run.
+            async for key in cooperatively(take()):
+                with suppress(NotFound):
+                    result = known.headers.get(key) or known.refusals.get(key) or await look_up(key)
+                    if wanted(result if isinstance(result, BackupHeader) else BackupHeader(id=key)):
+                        found[key] = result
+
+        await gather_or_cancel(read() for _ in range(min(len(ids), _PARALLEL_READS)))
+        return found
+
+
+def _abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestBackup:
+    kept = ("id", "name", "state", "volume_path", "created_ms", "percent", "error", "stored_bytes")
+    latest = pb.LatestBackup(backup=pb.Backup(**{name: getattr(backup, name) for name in kept}))
+    latest.series = format.series_of(backup.id)
+    if verification:
+        latest.verified_ms, latest.damaged = verification.time_ms, verification.is_damaged
+    return latest
+
+
+def _describe_stored(backup_id: str, stored: BackupHeader | CurveError) -> pb.Backup:
+    if isinstance(stored, CurveError):
+        return pb.Backup(id=backup_id, state=pb.STATE_FAILED, error=error_message(TaskError.of(stored)))
+    return pb.Backup(**asdict(stored), state=pb.STATE_DONE, percent=100)

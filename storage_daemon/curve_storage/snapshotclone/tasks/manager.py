@@ -1,0 +1,378 @@
+"""Validate requests and turn them into tasks. A repeated request returns the task of the first one."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.client.backups import STAGING_DIRECTORY, name_tag, reserved_name, to_exception
+from curve_storage.errors import (
+    AlreadyExists,
+    Cancelled,
+    Corruption,
+    CurveError,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    OutOfRange,
+    Unavailable,
+)
+from curve_storage.model import sector_size
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
+from curve_storage.snapshotclone.state.tasks import DELETE_SNAPSHOT, TargetVolume, Task, TaskError
+from curve_storage.snapshotclone.steps import directory_steps
+from curve_storage.snapshotclone.steps.backup_steps import check_encrypted
+from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
+from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.tasks.catalog import Catalog, error_message
+from curve_storage.snapshotclone.tasks.runner import TaskRunner
+from curve_storage.units import format_size
+
+_MAX_NAME_BYTES = 255
+_MAX_RECORD_BYTES = format.MAX_HEADER_BYTES // 2
+_START_TIMEOUT_SECONDS = 20.0
+
+
+class Manager:
+    """The operations of the active instance, which the gRPC and REST interfaces share. See backups.proto."""
+
+    def __init__(self, context: TermContext, metadata: MetadataSchedule | None = None) -> None:
+        self.context = context
+        self._metadata = metadata
+        self.runner = TaskRunner(context)
+        self.catalog = Catalog(context, self.runner)
+
+    def describe(self) -> pb.BackupStatus:
+        """Return the location of the store and the state of the metadata backups."""
+        if (store := self.context.config.store) is None or self._metadata is None:
+            return pb.BackupStatus()
+        newest, error = self._metadata.newest, self._metadata.error
+        return pb.BackupStatus(
+            store=store.location,
+            metadata_ms=newest.created_ms if newest else 0,
+            metadata_error=error_message(TaskError.of(error) if error else None),
+        )
+
+    async def back_up_metadata(self) -> pb.BackupStatus:
+        if self._metadata is None:
+            raise no_store_error()
+        await self._metadata.back_up()
+        return self.describe()
+
+    async def list_keys(self) -> pb.ListKeysReply:
+        """Count the backups of all clusters in the store by the key that they need."""
+        sealer, listed = self.context.repository.sealer, await self.catalog.list_backups()
+        backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
+        manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
+        readable = [each for each in manifests if not isinstance(each, CurveError)]
+        metadata = Counter(key for each in readable for key in {each.key, *each.master_keys})
+        unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
+        uses = [
+            pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
+            for key in sorted({*backups, *metadata, *(sealer.keyring.keys if sealer.keyring else ())})
+        ]
+        return pb.ListKeysReply(keys=uses, unreadable=unreadable)
+
+    async def create_backup(self, request: pb.CreateBackupRequest) -> pb.Backup:
+        """Start a backup, and return as soon as its snapshot exists."""
+        name = request.name
+        if not 0 < len(name.encode()) <= _MAX_NAME_BYTES or not name.isprintable() or {"/", "@"} & set(name):
+            raise InvalidArgument(
+                f"{name[:80]!r} is not a valid backup name", todo="Use 1 to 255 printable characters except / and @"
+            )
+        if (request.directory or request.snapshot) and (request.HasField("volume") or request.sn):
+            raise InvalidArgument("cannot back up both a volume and a quota directory", todo="Give only one of them")
+        if request.directory:
+            source, created_ms = await directory_steps.describe_source(
+                self.context, request.directory, request.snapshot
+            )
+        else:
+            source, created_ms = await self._describe_source(request.volume, request.sn)
+        check_encrypted(source, self.context.repository)
+        subject = request.directory or source.volume_id
+        tag = name_tag(name)
+        backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
+        series = format.series_of(backup_id)
+        async with self.context.lock(f"{series}@{name}"):
+            siblings = await self.catalog.list_backups(series=series)
+            live = (each for each in siblings if each.state in (pb.STATE_RUNNING, pb.STATE_DONE))
+            existing = next((each for each in live if each.name == name), None)
+            if existing is None:
+                source = replace(source, id=backup_id, name=name, labels=dict(request.labels))
+                await self._submit(
+                    Task(
+                        id=backup_id,
+                        kind="backup",
+                        source=source,
+                        temporary_snapshot=not source.sn,
+                        snapshot=reserved_name(name) if request.reserved and not source.sn else request.snapshot,
+                        full=request.full,
+                    )
+                )
+            elif source.sn not in (0, existing.sn):
+                raise AlreadyExists(
+                    "a backup of another snapshot has this name",
+                    where=f"{source.volume_path}@{name}",
+                    todo="Choose another name, or delete that backup",
+                )
+            elif existing.sn:
+                return existing
+            else:
+                backup_id = existing.id
+        return self.catalog.describe(await self._wait_until(backup_id, lambda task: bool(task.source.sn)))
+
+    async def delete_backup(self, reference: str) -> Task:
+        backup = await self.catalog.find(reference)
+        await self.resume_restores()
+        async with self.context.lock(f"use of {backup.id}"):
+            for task in self.runner.list_tasks():
+                if task.source.id == backup.id and task.id != backup.id and not task.ended:
+                    raise InUse(
+                        f"cannot delete the backup: a {task.kind} task is reading it",
+                        where=reference,
+                        todo="Wait for the task"
+                        + (" to finish" if task.instant else f", or run: curve backup cancel {task.id}"),
+                    )
+            if backup.id not in self.context.table.tasks:
+                return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
+            if (task := self.runner.get(backup.id)).kind == "delete" and not task.error:
+                return task
+            return await self.runner.redirect(
+                backup.id, kind="delete", step=DELETE_SNAPSHOT, error=None, done_bytes=0, total_bytes=0
+            )
+
+    async def verify(self, reference: str) -> Task:
+        backup = await self.catalog.find(reference)
+        # A backup without a name has an unreadable index, which the task reports like any other damage.
+        source = _finished_header(backup) if backup.name else _header_of(backup)
+        async with self.context.lock(f"verification of {source.id}"):
+            for task in self.runner.list_tasks():
+                if (task.kind, task.source.id) == ("verify", source.id) and not task.ended:
+                    return task
+            return await self._submit(Task(id=str(uuid.uuid4()), kind="verify", source=source))
+
+    async def restore(
+        self, reference: str, target: TargetVolume, *, user: str = "", allow_loss: bool = False, instant: bool = False
+    ) -> Task:
+        """Start a restore. With `allow_loss`, data that is lost reads as zeros, and the task lists it.
+
+        With `instant`, the volume is usable when this returns. A later request with `allow_loss` applies to its task.
+        """
+        if allow_loss and (unfinished := await self._accept_loss(reference, target.path)):
+            return unfinished
+        source = _finished_header(await self.catalog.find(reference))
+        if instant and source.filesystem:
+            raise InvalidArgument(
+                "only a block volume can be restored instantly", where=reference, todo="Omit --instant"
+            )
+        task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss, instant=instant)
+        return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
+
+    async def _accept_loss(self, reference: str, path: str) -> Task | None:
+        """Let the unfinished instant restore of a backup at `path` write zeros for what is lost, if there is one."""
+        backup_id = reference if format.is_id(reference) else (await self.catalog.find(reference)).id
+        for run in self.runner.list_runs():
+            task = run.task
+            if task.instant and task.source.id == backup_id and 0 < task.volume_id == await self._find_volume_id(path):
+                try:
+                    await self.context.repository.read_index(backup_id)
+                except (NotFound, Corruption):
+                    return await self.runner.redirect(task.id, partial=True, without_index=True)
+                return task if task.partial else await self.runner.redirect(task.id, partial=True)
+        return None
+
+    async def fetch(self, task_id: str, offset: int, length: int) -> str:
+        """Restore a range of a volume ahead of the rest of an instant restore, because a read is waiting for it.
+
+        Returns "" if that is done, or else the cause of the delay.
+        """
+        if (run := self.runner.get_run(task_id)) is None:
+            await self.resume_restores()
+        return await run.fetch(offset, length) if run and run.fetch else "the restore task is starting"
+
+    async def resume_restores(self) -> None:
+        """Start a task for each volume that is being restored and has none, as after a restore of the metadata."""
+        async with self.context.lock("instant restores"):
+            running = {task.id for task in self.runner.list_tasks() if not task.ended}
+            for volume in (await self.context.mds.restores.List(mds_pb2.Empty())).entries:
+                if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
+                    source, target = BackupHeader(id=volume.restore.backup), TargetVolume(path=volume.path)
+                    task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
+                    task = self.context.table.tasks.get(task_id, task)
+                    await self.runner.submit(replace(task, step="fill", volume_id=volume.id, error=None))
+
+    async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
+        source, _ = await self._describe_source(volume, sn)
+        return await self._create_volume(
+            Task(id="", kind="copy", source=source, target=target, temporary_snapshot=not sn, user=user)
+        )
+
+    async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, user: str) -> Task:
+        """Clone a volume, and return once the clone is usable or the task has turned into a full copy."""
+        source, _ = await self._describe_source(volume, 0)
+        task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
+        return await self._wait_until(task.id, lambda task: task.kind == "copy" or task.flatten or task.ended)
+
+    async def cancel(self, task_id: str) -> Task:
+        error = Cancelled("the task was cancelled", where=task_id)
+        while (task := self.runner.get(task_id)).is_cancellable:
+            await self.runner.stop(task, error)
+        if not task.error:
+            raise FailedPrecondition(
+                f"this {task.kind} task can no longer be cancelled", where=task_id, todo="See `curve backup tasks`"
+            )
+        return task
+
+    async def _describe_source(self, reference: mds_pb2.VolumeRef, sn: int) -> tuple[BackupHeader, int]:
+        """Describe a volume or one of its snapshots, and also return the volume's creation time."""
+        context = self.context
+        snapshot = None
+        if sn:
+            snapshot = await context.mds.snapshots.Get(snapshots_pb2.SnapshotRef(volume=reference, sn=sn))
+        try:
+            volume = await context.get_volume(mds_pb2.VolumeRef(id=snapshot.volume_id) if snapshot else reference)
+        except NotFound:
+            if snapshot is None:
+                raise
+            # A snapshot can outlive its volume.
+            labels = sector_size.with_label({}, snapshot.sector_size or sector_size.DEFAULT_BYTES)
+            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms, labels=labels)
+        if volume.directory:
+            raise InvalidArgument("this is a directory", where=volume.path, todo="Give the path of a volume")
+        header = BackupHeader(
+            id="",
+            cluster_id=await context.get_cluster_id(),
+            volume_id=volume.id,
+            volume_path=snapshot.volume_path if snapshot else volume.path,
+            owner=(snapshot or volume).owner,
+            pool=(snapshot or volume).pool,
+            size=(snapshot or volume).size,
+            sn=sn,
+            created_ms=snapshot.created_ms if snapshot else 0,
+            volume_labels=dict(volume.labels),
+            source_encrypted=(snapshot or volume).encrypted,
+        )
+        return header, volume.created_ms
+
+    async def _create_volume(self, task: Task) -> Task:
+        """Start a task that creates a volume, and return once the MDS has accepted the volume's size and pool."""
+        task = replace(task, id=str(uuid.uuid4()), target=replace(task.target, path=task.target.path.rstrip("/")))
+        target = task.target
+        # The MDS ignores repeated leading slashes, with which a path would evade this check and the lock below.
+        refused = ("//", f"{STAGING_DIRECTORY}/", "/Trash/")
+        if not target.path.startswith("/") or f"{target.path}/".startswith(refused):
+            raise InvalidArgument(f"cannot create a volume at {target.path[:80]!r}", todo="Use a path such as /team/db")
+        if target.max_files is not None:
+            raise InvalidArgument(
+                "a block volume cannot have a limit on files", where=target.path, todo="Omit the limit"
+            )
+        if 0 < target.size < task.source.size:
+            raise OutOfRange(
+                f"a size of {format_size(target.size)} is smaller than the source",
+                where=target.path,
+                todo=f"Ask for at least {format_size(task.source.size)}",
+            )
+        async with self.context.lock(target.path):
+            started = await self._find_earlier(task, self._find_volume_id) or await self._submit(
+                replace(task, restored_ms=await get_restore_time(self.context))
+            )
+        return await self._wait_until(started.id, lambda task: bool(task.volume_id))
+
+    async def _create_directory(self, task: Task) -> Task:
+        """Start a task that restores a quota directory, unless it does not fit."""
+        async with self.context.lock(task.target.path):
+            if earlier := await self._find_earlier(task, partial(directory_steps.find_ino, self.context)):
+                return earlier
+            await directory_steps.check_target(self.context, task)
+            return await self._submit(replace(task, id=str(uuid.uuid4())))
+
+    async def _find_volume_id(self, path: str) -> int:
+        try:
+            return (await self.context.get_volume(mds_pb2.VolumeRef(path=path))).id
+        except NotFound:
+            return 0
+
+    async def _find_earlier(self, task: Task, find_id: Callable[[str], Awaitable[int]]) -> Task | None:
+        """Return the task that `task` repeats, or None if its target is free. Raise AlreadyExists otherwise.
+
+        `find_id` returns the `Task.volume_id` of whatever has a path, or 0.
+        """
+        path = task.target.path
+        earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
+        present = await find_id(path)
+        occupied = present != task.target.replaces
+        for other in earlier:
+            if other.instant and other.volume_id not in (0, present):
+                # Its volume was renamed or deleted, which frees the path.
+                continue
+            if not other.ended or (occupied and other.volume_id == present):
+                if _request_of(other) == _request_of(task):
+                    return other
+                occupied = True
+        if occupied:
+            kind = "file or directory" if task.source.filesystem else "volume"
+            raise AlreadyExists(
+                f"a {kind} exists or is being created at this path", where=path, todo="Choose another path"
+            )
+        return None
+
+    async def _submit(self, task: Task) -> Task:
+        if len(msgspec.json.encode(task)) > _MAX_RECORD_BYTES:
+            raise InvalidArgument(f"the labels exceed {format_size(_MAX_RECORD_BYTES)}", todo="Use shorter labels")
+        async with self.context.lock(f"use of {task.source.id}"):
+            if (other := self.context.table.tasks.get(task.source.id)) and other.kind == "delete" and not other.error:
+                raise _being_deleted(task.source.id)
+            return await self.runner.submit(task)
+
+    async def _wait_until(self, task_id: str, has_started: Callable[[Task], bool]) -> Task:
+        deadline = self.context.clock.monotonic() + _START_TIMEOUT_SECONDS
+        while not has_started(task := self.runner.get(task_id)):
+            if failure := error_message(task.error):
+                raise to_exception(failure)
+            if self.context.clock.monotonic() >= deadline:
+                waiting = self.runner.get_error(task)
+                raise Unavailable(
+                    f"the {task.kind} has not started yet" + (f": {waiting.what}" if waiting else ""),
+                    where=f"task {task_id}",
+                    todo=f"Repeat the request to keep waiting, or run: curve backup cancel {task_id}",
+                )
+            await asyncio.sleep(0.02)
+        return task
+
+
+def _request_of(task: Task) -> tuple[object, ...]:
+    """Return what must be equal for a request to count as a repetition."""
+    source, target = task.source, task.target
+    sn = 0 if task.temporary_snapshot else source.sn
+    settings = target.size, target.max_files, target.pool, target.owner, task.encrypts_target
+    return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant
+
+
+def _finished_header(backup: pb.Backup) -> BackupHeader:
+    if backup.state == pb.STATE_FAILED:
+        raise to_exception(backup.error)
+    if backup.state == pb.STATE_DELETING:
+        raise _being_deleted(backup.id)
+    if backup.state == pb.STATE_RUNNING:
+        raise FailedPrecondition("the backup is not finished", where=backup.id, todo="See `curve backup tasks`")
+    return _header_of(backup)
+
+
+def _header_of(backup: pb.Backup) -> BackupHeader:
+    return msgspec.convert(backup, BackupHeader, from_attributes=True)
+
+
+def _being_deleted(reference: str) -> NotFound:
+    return NotFound("the backup is being deleted", where=reference, todo="Choose another one: curve backup list")

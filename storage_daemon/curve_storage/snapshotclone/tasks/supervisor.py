@@ -1,0 +1,252 @@
+"""Fail the tasks that make no progress, and those whose temporary snapshot takes space that applications need.
+
+Time is counted in rounds of the supervisor, so neither a wrong clock nor a pause of the process ends a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.errors import CurveError, DeadlineExceeded, NotFound, ResourceExhausted
+from curve_storage.fs.admin import space as space_usage
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.space import DirectorySpace
+from curve_storage.fs.protocol.requests.stores import GetStores
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.state.tasks import CLEAN_UP, Task
+from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
+from curve_storage.snapshotclone.tasks.runner import TaskRunner
+from curve_storage.telemetry import logs, metrics
+
+ROUND_SECONDS = 5.0
+RESTORE_DEADLINE_FACTOR = 4
+"""A restore holds no snapshot and has more to lose, so it may wait this many times as long."""
+NEARLY_FULL_DISK = 0.9
+"""The used fraction of a disk above which a failing task must free its snapshot."""
+_WATCHED_DISK = 0.8
+"""The MDS reports no volume as at risk while all disks are emptier than this."""
+NEARLY_FULL_STORE = 0.85
+"""The same as NEARLY_FULL_DISK, for a file system's object store."""
+_WATCHED_STORE = 0.83
+"""Leaves time to free a snapshot before the metaservers refuse writes, which they do from NEARLY_FULL_STORE on."""
+FULL = 0.98
+"""The used fraction above which even a task that makes progress must free its snapshot."""
+_FAILING_GRACE_SECONDS = 10.0
+"""How long a failing task may keep its snapshot on nearly full storage."""
+_CHECK_TIMEOUT_SECONDS = 30.0
+
+_stopped = metrics.counter(
+    "curve_snapshotclone_stopped_tasks_total", "Tasks that were ended for their deadline or for space", ("reason",)
+)
+log = logs.get("snapshotclone")
+
+
+@dataclass
+class Stall:
+    """How long a task has been without progress.
+
+    Attributes:
+        furthest: The highest `done_bytes` in the current step. Work that a retry repeats is not progress.
+        has_failed: The task has had an error since its last progress.
+    """
+
+    step: str = ""
+    furthest: int = 0
+    seconds: float = 0.0
+    has_failed: bool = False
+
+    def update(self, task: Task, *, is_waiting: bool, others_move: bool) -> None:
+        """Add one check interval to the time that a task has been stalled, or reset that time if it has progressed.
+
+        Unless the task has had an error, waiting behind tasks that progress does not count.
+        """
+        if task.step != self.step or task.done_bytes > self.furthest:
+            self.step, self.furthest, self.seconds, self.has_failed = task.step, task.done_bytes, 0.0, False
+            return
+        self.has_failed |= is_waiting
+        # The snapshot of a large directory takes long and reports no progress.
+        is_excused = not self.has_failed and (others_move or task.step == "snapshot")
+        self.seconds = 0.0 if is_excused else self.seconds + ROUND_SECONDS
+
+
+def _holds_snapshot(task: Task) -> bool:
+    return task.temporary_snapshot and bool(task.source.sn) and task.step in ("upload", "create", "fill")
+
+
+@dataclass(frozen=True)
+class ShortDisk:
+    """The fullest disk that stores part of a volume, when that disk is short of space.
+
+    `used` is a fraction. `is_volume_at_risk` means that the MDS will soon block the volume's writes.
+    """
+
+    id: int
+    used: float
+    is_volume_at_risk: bool
+
+
+async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict[int, ShortDisk]:
+    """Return the fullest disk of each of these volumes that has a disk with little free space."""
+    if not volumes:
+        return {}
+    listed = (await context.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())).chunkservers
+    disks = [each for each in listed if _used_fraction(each) > _WATCHED_DISK]
+    if not disks:
+        return {}
+    placement, bitmaps = await context.mds.topology.GetPlacement(mds_pb2.Empty()), defaultdict[int, int](int)
+    async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
+        for member in replica_set.members:
+            bitmaps[member] |= 1 << position
+    at_risk, found = set(placement.volumes_at_risk), {}
+    disks.sort(key=_used_fraction, reverse=True)
+    async for volume in cooperatively(volumes):
+        used = int.from_bytes(placement.volumes.get(volume, b""), "little")
+        if (disk := next((each for each in disks if bitmaps[each.id] & used), None)) is not None:
+            found[volume] = ShortDisk(disk.id, _used_fraction(disk), volume in at_risk)
+    return found
+
+
+async def takes_space(context: TermContext, volume_id: int, *, is_full: bool) -> bool:
+    """Return whether a snapshot can be in the way of writes. That of an idle volume is not, even on a full disk."""
+    try:
+        volume = await context.get_volume(mds_pb2.VolumeRef(id=volume_id))
+    except NotFound:
+        return False
+    return bool(volume.open_sessions or (is_full and volume.space.held))
+
+
+class Supervisor:
+    """Checks the deadlines of the running tasks and the space that their snapshots take."""
+
+    def __init__(self, context: TermContext, runner: TaskRunner) -> None:
+        self._context = context
+        self._runner = runner
+        self._stalls: dict[TaskRun, Stall] = {}
+        self._completed = 0
+
+    async def run(self) -> None:
+        """Periodically stop the tasks that are stalled or whose snapshots take needed space, until cancelled.
+
+        The checks run separately, so that an unreachable daemon delays only the check that needs it.
+        """
+
+        async def repeat(check: Callable[[], Awaitable[None]]) -> None:
+            while True:
+                await asyncio.sleep(ROUND_SECONDS)
+                try:
+                    await check()
+                except (CurveError, TimeoutError) as error:
+                    log.warning("failed to check the running tasks; will retry", error=str(error))
+
+        await gather_or_cancel(map(repeat, (self.check_deadlines, self.check_disks, self.check_stores)))
+
+    async def check_deadlines(self) -> None:
+        """Update how long each running task has been without progress, and stop those that exceed their deadline."""
+        completed, self._completed = self._completed, self._context.transfers.completed
+        self._stalls = {run: self._stalls.get(run) or Stall() for run in self._runner.list_runs()}
+        others_move = completed != self._completed
+        for run, stall in self._stalls.items():
+            stall.update(run.task, is_waiting=run.waiting is not None, others_move=others_move)
+        for run, stall in self._stalls.items():
+            task = run.task
+            limit = self._context.config.task_deadline * (RESTORE_DEADLINE_FACTOR if task.kind == "restore" else 1)
+            if stall.seconds >= limit and task.step == stall.step and (task.is_cancellable or task.step == CLEAN_UP):
+                error = DeadlineExceeded(
+                    f"the {task.kind} task has made no progress for {limit / 3600:g} hours{_cause_of(run)}",
+                    where=f"task {task.id}",
+                    todo="Remove the cause and start it again",
+                )
+                await self._stop(task, error, "deadline")
+
+    async def check_disks(self) -> None:
+        """Fail the tasks whose temporary snapshot of a volume is on disks that are running out of space."""
+        runs = [run for run in self._runner.list_runs() if _holds_snapshot(run.task) and not run.task.source.filesystem]
+        disks = await find_short_disks(self._context, [run.task.source.volume_id for run in runs])
+        async for run in cooperatively(runs):
+            volume_id = run.task.source.volume_id
+            if (disk := disks.get(volume_id)) is None:
+                continue
+            is_full = disk.used > FULL
+            if (self._is_failing(run) and disk.used > NEARLY_FULL_DISK) or (
+                (is_full or disk.is_volume_at_risk) and await takes_space(self._context, volume_id, is_full=is_full)
+            ):
+                await self._fail_for_space(run, f"chunkserver {disk.id}", disk.used)
+
+    async def check_stores(self) -> None:
+        """Fail the backups of shared files whose file system is running out of space."""
+        by_filesystem: defaultdict[str, list[TaskRun]] = defaultdict(list)
+        for run in self._runner.list_runs():
+            if _holds_snapshot(run.task) and run.task.source.filesystem:
+                by_filesystem[run.task.source.filesystem].append(run)
+        if by_filesystem:
+            await gather_or_cancel(self._check_store(*each) for each in by_filesystem.items())
+
+    async def _check_store(self, name: str, runs: Sequence[TaskRun]) -> None:
+        cluster = self._context.cluster
+        try:
+            async with asyncio.timeout(_CHECK_TIMEOUT_SECONDS), admin_access(cluster, name) as (grant, metadata):
+                stores = grant.stores(cluster)
+                stores.update((await metadata.query(ROOT_INO, GetStores())).stores)
+                space = await stores.space()
+                used = 1 - space.room / space.limit if space and space.limit else 0.0
+                directories = (await space_usage.report(cluster, name)).directories if used > _WATCHED_STORE else {}
+        except (CurveError, OSError) as error:
+            log.warning("cannot find out how full a file system is; will retry", filesystem=name, error=str(error))
+            return
+        for run in runs:
+            directory = directories.get(run.task.source.volume_path.partition("/")[2])
+            if (self._is_failing(run) and used > NEARLY_FULL_STORE) or (
+                directory and _is_in_the_way(directory, run.task.source.size, is_full=used > FULL)
+            ):
+                await self._fail_for_space(run, f"the object store of file system {name}", used)
+
+    def _is_failing(self, run: TaskRun) -> bool:
+        stall = self._stalls.get(run, Stall())
+        return (stall.has_failed or run.transfer_state.is_late) and stall.seconds >= _FAILING_GRACE_SECONDS
+
+    async def _fail_for_space(self, run: TaskRun, storage: str, used: float) -> None:
+        if _holds_snapshot(task := run.task):
+            error = ResourceExhausted(
+                f"the {task.kind} was stopped to free its snapshot, because {storage} is {used:.0%} full"
+                + _cause_of(run),
+                where=task.source.volume_path,
+                todo="Free or add space, remove any other cause, and start it again",
+            )
+            await self._stop(task, error, "space")
+
+    async def _stop(self, task: Task, error: CurveError, reason: str) -> None:
+        if await self._runner.stop(task, error):
+            _stopped.labels(reason).inc()
+            log.error(
+                "stopped a task that was stalled or whose snapshot took needed space",
+                task=task.id,
+                step=task.step,
+                error=str(error),
+            )
+
+
+def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> bool:
+    """Return whether a backup's snapshot can cost a quota directory its writes. That of an idle one cannot."""
+    usage = directory.usage
+    in_snapshots = usage.shared + usage.borrowed
+    is_written = usage.live + usage.hidden + usage.trash + usage.unlinked > in_snapshots
+    if is_full:
+        return is_written or bool(usage.held_bytes > usage.snapshot_metadata)
+    kept = usage.live - usage.borrowed + usage.held + min(usage.hidden + usage.trash, in_snapshots)
+    return is_written and (directory.refused or 0 < quota < kept)
+
+
+def _used_fraction(disk: mds_pb2.ChunkServer) -> float:
+    if disk.online != mds_pb2.ONLINE_STATE_ONLINE or not disk.capacity:
+        return 0.0
+    return 1.0 if disk.disk == mds_pb2.DISK_STATE_FULL else disk.used / disk.capacity
+
+
+def _cause_of(run: TaskRun) -> str:
+    return f"; it was waiting after this error: {run.waiting.what}" if run.waiting else ""
