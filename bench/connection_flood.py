@@ -67,7 +67,8 @@ def serve(tls: TlsFiles, open_files: int, ports: Connection) -> None:
 
 def client_hello() -> bytes:
     """Return the first message of a TLS handshake, which makes a server compute a key and a signature."""
-    context, sent = ssl.create_default_context(), ssl.MemoryBIO()
+    context = ssl.create_default_context()
+    sent = ssl.MemoryBIO()
     context.set_alpn_protocols(["h2"])
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), sent, server_hostname=SERVER_NAME).do_handshake()
@@ -76,7 +77,9 @@ def client_hello() -> bytes:
 
 def flood(port: int, options: argparse.Namespace, opened: Any) -> None:
     raise_open_file_limit()
-    first, held, started = client_hello() if options.hello else b"", selectors.DefaultSelector(), time.monotonic()
+    first = client_hello() if options.hello else b""
+    held = selectors.DefaultSelector()
+    started = time.monotonic()
     while True:
         is_due = len(held.get_map()) < options.connections and opened.value < options.rate * (
             time.monotonic() - started
@@ -104,7 +107,8 @@ def cpu_seconds(pid: int | None) -> float:
 
 
 async def measure(tls: TlsFiles, port: int, http_port: int, seconds: float, start_flood: Callable[[], None]) -> None:
-    address, credentials = f"127.0.0.1:{port}", read_credentials(tls)
+    address = f"127.0.0.1:{port}"
+    credentials = read_credentials(tls)
 
     async def call_on_new_connection() -> None:
         async with tcp_channel(address, credentials) as channel:
@@ -118,7 +122,9 @@ async def measure(tls: TlsFiles, port: int, http_port: int, seconds: float, star
         writer.close()
 
     async def repeat(name: str, attempt: Callable[[], Awaitable[object]]) -> None:
-        durations, failures, deadline = [], 0, time.monotonic() + seconds
+        durations = []
+        failures = 0
+        deadline = time.monotonic() + seconds
         while (started := time.monotonic()) < deadline:
             try:
                 await asyncio.wait_for(attempt(), TIMEOUT_SECONDS)

@@ -32,11 +32,13 @@ class LimitedProcess:
 @contextmanager
 def limited(pids: Iterable[int], cores: float) -> Iterator[list[LimitedProcess]]:
     """Give each process its own limit of `cores`, which must be at least 0.01, and lift the limits on exit."""
-    root, processes = cgroups.enable_cpu_controller(), [LimitedProcess(pid, cores) for pid in pids]
+    root = cgroups.enable_cpu_controller()
+    processes = [LimitedProcess(pid, cores) for pid in pids]
     quota = round(cores * _PERIOD_MICROSECONDS)
     with ExitStack() as cleanup:
         for process in processes:
-            group, former = root / f"curve-bench-{os.getpid()}-{process.pid}", _find_group(root, process.pid)
+            group = root / f"curve-bench-{os.getpid()}-{process.pid}"
+            former = _find_group(root, process.pid)
             group.mkdir()
             cleanup.callback(_remove_group, group, former)
             if cgroups.is_v2():

@@ -47,7 +47,8 @@ def serve_dashboard(
     async def serve() -> None:
         async with open_collector(config, targets) as collect:
             app = create_app(Backend("bench", collect, access))
-            monitor, now = app[MONITOR], time.time()
+            monitor = app[MONITOR]
+            now = time.time()
             for history in (monitor.total_history, *(monitor.claim_histories[path] for path in paths)):
                 for end in (now - DAY_SECONDS, now):
                     history.add(now - DAY_SECONDS, end, [1234.567] * len(CHARTED))
@@ -104,7 +105,8 @@ async def request_pages(
 
 async def measure(layout: PlaygroundLayout, device: NbdClient, count: int, seconds: float) -> bool:
     """Print the results, and return whether they meet the goals."""
-    volumes, access = await create_volumes(layout, count), TokenAccess()
+    volumes = await create_volumes(layout, count)
+    access = TokenAccess()
     async with ClientSession(headers={"Authorization": f"Bearer {access.token}"}, raise_for_status=True) as client:
         proxies = [
             await start_proxy(client, layout.address("volumehost.http"), volumes[first : first + VOLUMES_PER_NODE])
@@ -126,7 +128,8 @@ async def measure(layout: PlaygroundLayout, device: NbdClient, count: int, secon
             for proxy in proxies:
                 await proxy.cleanup()
 
-    iops, points = overview["load"]["iops"], len(overview["history"]["times"])
+    iops = overview["load"]["iops"]
+    points = len(overview["history"]["times"])
     print(f"{overview['claims']} volumes, {iops:.0f} IOPS, {points} points of history")
     if overview["outage"] or overview["unknown"] or iops < count / 2 * overview["busiest"][0]["load"]["iops"]:
         sys.exit(f"the dashboard did not collect the load of all volumes: {overview['findings']}")
@@ -145,7 +148,8 @@ def main() -> None:
     parser.add_argument("--volumes", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=60, help="how long to request pages")
     options = parser.parse_args()
-    report, usual = progress(), PlaygroundLayout._mds
+    report = progress()
+    usual = PlaygroundLayout._mds
     with (
         patch.object(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | {"over_provisioning": 10_000}),
         workspace(None, report) as directory,

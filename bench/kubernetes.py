@@ -155,7 +155,9 @@ class Measurement:
     """Runs the measurements and cleans up the objects that they create."""
 
     def __init__(self, box: KubeCluster, options: argparse.Namespace, report: LogFunction) -> None:
-        self._box, self._options, self._say = box, options, report
+        self._box = box
+        self._options = options
+        self._say = report
         self.figures = Figures(claims=options.burst)
         self._run = secrets.token_hex(3)
 

@@ -57,7 +57,8 @@ _GROUPS = {
     "block": volume_jobs.JOBS,
     "large": ("large_file", "four_large_files", "block_unwritten", "write_1m_qd4", "read_1m_qd4"),
 }
-_S3_ADDRESS, _S3_KEY = "127.0.0.1:7070", "benchmark"
+_S3_ADDRESS = "127.0.0.1:7070"
+_S3_KEY = "benchmark"
 _MISSED = "missed"
 """The file by which the sandbox reports a missed goal. Its own exit status reports only failures."""
 _TIMEOUT = 7200.0
@@ -134,7 +135,8 @@ def _jobs_of(name: str, selected: list[str]) -> list[str]:
 
 
 def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> System:
-    jobs, directory = _jobs_of(name, options.jobs), options.sandbox
+    jobs = _jobs_of(name, options.jobs)
+    directory = options.sandbox
     environment = {"AWS_ACCESS_KEY_ID": _S3_KEY, "AWS_SECRET_ACCESS_KEY": _S3_KEY, **volume_jobs.MDS_SETTINGS}
     if name == "baseline":
         environment["PYTHONPATH"] = str(_packages_of(options.baseline))
@@ -207,7 +209,8 @@ def _profiling(title: str, kinds: dict[int, str]) -> Iterator[None]:
 
 def run_jobs(systems: Mapping[str, System], options: argparse.Namespace) -> list[Row]:
     rows: dict[str, Row] = {}
-    say, rng = progress(), random.Random(0)
+    say = progress()
+    rng = random.Random(0)
     for number in range(options.rounds):
         say(f"round {number + 1} of {options.rounds}")
         for job in options.jobs:

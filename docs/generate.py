@@ -472,7 +472,8 @@ def find_metrics() -> Iterator[Metric]:
     factory = re.compile(r"\b(?:(?:metrics\.|scraped\.)?(counter|gauge|histogram)|latency|latencies)\(")
     for top in (ROOT / "storage_daemon", ROOT / "csi", ROOT / "operator"):
         for path in top.glob("curve_*/**/*.py"):
-            source, module = path.read_text(), ".".join(path.relative_to(top).with_suffix("").parts)
+            source = path.read_text()
+            module = ".".join(path.relative_to(top).with_suffix("").parts)
             if not factory.search(source):
                 continue
             for node in ast.walk(ast.parse(source)):

@@ -243,7 +243,8 @@ def build_dashboard(board: Board) -> dashboard.Dashboard:
         .with_variable(dashboard.DatasourceVariable("datasource").type("prometheus"))
         .with_variable(build_variable("curve_cluster", "curve_mds_leader"))
     )
-    matchers, everything = CLUSTER, VariableOption(text="All", value="$__all")
+    matchers = CLUSTER
+    everything = VariableOption(text="All", value="$__all")
     for label in board.filters:
         variable = build_variable(label, f'{{__name__=~"{"|".join(board.sources)}", {matchers}}}')
         result.with_variable(variable.multi(True).include_all(True).all_value(".+").current(everything))

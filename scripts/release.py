@@ -33,7 +33,8 @@ def read_version(repository: Path = REPOSITORY) -> str:
 
 def outdated_charts(repository: Path = REPOSITORY) -> dict[Path, str]:
     """Return the correct text of each Chart.yaml that does not have Curve's version."""
-    version, outdated = read_version(repository), {}
+    version = read_version(repository)
+    outdated = {}
     for file in sorted(repository.glob("charts/*/Chart.yaml")):
         text = re.sub(r"(?m)^version: .*", f"version: {version}", file.read_text())
         # The appVersion of a database chart is the version of its database.
@@ -91,7 +92,8 @@ def _pin_images(chart: Path) -> None:
         digest = _resolve_digest(f"{image['registry']}/{image['repository']}:{tag}")
         text = _with_value(text, (*path, "tag"), f"{tag}@{digest}")
     values.write_text(text)
-    template, name = chart / "templates" / "cluster" / "_helpers.tpl", etcd.DEFAULT_IMAGE.partition("/")[2]
+    template = chart / "templates" / "cluster" / "_helpers.tpl"
+    name = etcd.DEFAULT_IMAGE.partition("/")[2]
     template.write_text(template.read_text().replace(name, f"{name}@{_resolve_digest(etcd.DEFAULT_IMAGE)}"))
 
 

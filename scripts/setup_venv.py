@@ -190,7 +190,8 @@ def main() -> None:
     parser.add_argument("--python", help="the Python for a new environment; default: that of Curve's image")
     parser.add_argument("--cache", type=Path, required=True, help="the directory for a downloaded Python")
     given = parser.parse_args()
-    venv, started = Path(".venv").resolve(), time.monotonic()
+    venv = Path(".venv").resolve()
+    started = time.monotonic()
     try:
         if not is_complete(venv):
             create(venv, given.python, given.cache.absolute())

@@ -39,7 +39,9 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 def _logging_as_before() -> Iterator[None]:
     """Restore the logging configuration after each test, because `logs.configure` affects the whole process."""
     root = logging.getLogger()
-    before, handlers, level = structlog.get_config(), list(root.handlers), root.level
+    before = structlog.get_config()
+    handlers = list(root.handlers)
+    level = root.level
     yield
     structlog.configure(**before)
     root.handlers[:] = handlers

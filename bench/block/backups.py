@@ -27,8 +27,10 @@ from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.store.repository import PREFIX
 from curve_storage.units import GiB, KiB, MiB
 
-_VOLUME, _RESTORED = "/bench", "/bench-restored"
-_WRITES, _WRITE_BYTES = 100, 8 * KiB
+_VOLUME = "/bench"
+_RESTORED = "/bench-restored"
+_WRITES = 100
+_WRITE_BYTES = 8 * KiB
 _STEP_BYTES = 4 * MiB
 _TIMEOUT_SECONDS = 600
 
@@ -40,13 +42,15 @@ def _initial_content(offset: int) -> bytes:
 
 
 async def _measure(playground: Playground, directory: Path, size: int, say: LogFunction) -> list[Figure]:
-    store, keys = directory / "backups", directory / "keys.json"
+    store = directory / "backups"
+    keys = directory / "keys.json"
     options = PlaygroundOptions(
         chunkservers=1, disk_size=3 * size + 2 * GiB, sparse=True, volumehost=False, backup_store=str(store)
     )
     layout = await playground.up(options, timeout=UP_TIMEOUT)
     cluster = Cluster(ClientConfig(mds=layout.mds_addresses, tls=layout.tls))
-    client, rng = BackupClient(cluster.mds, layout.tls), random.Random(1)
+    client = BackupClient(cluster.mds, layout.tls)
+    rng = random.Random(1)
 
     def stored_mib() -> float:
         return sum(path.stat().st_size for path in (store / PREFIX).rglob("*") if path.is_file()) / MiB
@@ -108,7 +112,8 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 
 def main() -> None:
-    options, say = parse_arguments(), progress()
+    options = parse_arguments()
+    say = progress()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, say) as directory:
         playground = Playground(directory / "playground", say)

@@ -66,12 +66,15 @@ class Requests:
         if self._begin == self._end or self._end > _BUFFER // 2:
             rest = bytes(buffer[self._begin : self._end])
             buffer[: len(rest)] = rest
-            self._begin, self._end = 0, len(rest)
+            self._begin = 0
+            self._end = len(rest)
         got = self._source.recv_into(buffer[self._end :])
         if not got:
             raise EOFError
         self._end += got
-        found, begin, at = [], self._begin, self._begin
+        found = []
+        begin = self._begin
+        at = self._begin
         while self._end - at >= nbd.REQUEST.size:
             _, _, kind, cookie, offset, length = nbd.REQUEST.unpack_from(buffer, at)
             after = at + nbd.REQUEST.size
@@ -130,7 +133,8 @@ def _filled(path: Path, size: int) -> int:
 
 def follow(replica: Replica, leader: socket.socket) -> None:
     """Run a follower, which acknowledges each batch with its total count of durable writes."""
-    requests, count = Requests(leader), 0
+    requests = Requests(leader)
+    count = 0
     while True:
         writes = [request for request in requests.receive() if request.kind == nbd.Command.WRITE]
         if writes:
@@ -142,7 +146,9 @@ def follow(replica: Replica, leader: socket.socket) -> None:
 
 def lead(replica: Replica, door: socket.socket, followers: list[socket.socket]) -> None:
     """Run the leader, which replies to a write once it is durable locally and on one follower."""
-    requests, count, copied = Requests(door), 0, 0
+    requests = Requests(door)
+    count = 0
+    copied = 0
     waiting: deque[tuple[int, bytes]] = deque()
     poll = select.epoll()
     by_number = {follower.fileno(): follower for follower in followers}
@@ -240,7 +246,9 @@ def serve(directory: Path, size: int, *, synced: bool = True) -> Iterator[str]:
         listener.bind(place)
         stack.callback(os.unlink, place)
         listener.listen()
-        door, first, second = _pair(), _pair(), _pair()
+        door = _pair()
+        first = _pair()
+        second = _pair()
         for end in (*door, *first, *second):
             stack.enter_context(end)
         ends = {

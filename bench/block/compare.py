@@ -61,7 +61,8 @@ class Comparison:
     @property
     def interval(self) -> tuple[float, float]:
         """The approximate 95% confidence interval of the median (sign test), or the full range for few rounds."""
-        ordered, count = sorted(self.ratios), len(self.ratios)
+        ordered = sorted(self.ratios)
+        count = len(self.ratios)
         outside = max(0, int((count - 1.96 * math.sqrt(count)) / 2) - 1)
         return ordered[outside], ordered[-1 - outside]
 

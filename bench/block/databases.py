@@ -51,7 +51,8 @@ def mount_xfs(device: str, directory: Path, cleanup: ExitStack) -> Path:
 
 def start_curve(directory: Path, cleanup: ExitStack, report: LogFunction) -> Path:
     cluster = cleanup.enter_context(benchmark_cluster(directory, report, disk_size=2 * VOLUME_SIZE))
-    device, size = cluster.attach("fuse", 1, "/warm-up"), 128 * MiB
+    device = cluster.attach("fuse", 1, "/warm-up")
+    size = 128 * MiB
     block_jobs.fill("fuse", device, size=size, report=directory / "fill.json", passes=passes(size))
     return mount_xfs(cluster.attach("fuse", VOLUME_SIZE // GiB), directory, cleanup)
 
@@ -60,7 +61,8 @@ def start_ceph(directory: Path, cleanup: ExitStack, result: dict[str, Any]) -> P
     """Mount an RBD image, and record in `result` how fast its loop device is compared with librbd."""
     peer = ceph.Ceph(directory)
     cleanup.callback(peer.down)
-    image, size = peer.up(VOLUME_SIZE), 16 * MiB
+    image = peer.up(VOLUME_SIZE)
+    size = 16 * MiB
     block_jobs.fill("rbd", image, size=size, report=directory / "fill.json")
     (job,) = [job for job in block_jobs.JOBS if job.key == "write_4k_qd1"]
     native = block_jobs.run(job, "rbd", image, size=size, runtime=3, report=directory / "fio.json")
@@ -79,7 +81,8 @@ def start_ceph(directory: Path, cleanup: ExitStack, result: dict[str, Any]) -> P
 
 def measure(system: str, directory: Path, options: argparse.Namespace) -> None:
     """Start one system, run the jobs on it, and write its result to `directory`."""
-    report, place = progress(f"{system}: "), directory / system
+    report = progress(f"{system}: ")
+    place = directory / system
     place.mkdir()
     result: dict[str, Any] = {}
     with ExitStack() as cleanup:
@@ -155,7 +158,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # The sandboxed processes import `bench` from the working directory.
     os.chdir(ROOT)
-    results, report = {}, progress()
+    results = {}
+    report = progress()
     with workspace(options.dir, report) as directory:
         # PostgreSQL refuses to run as root.
         directory.chmod(0o711)

@@ -60,7 +60,8 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 
 def main() -> None:
-    options, say = parse_arguments(), progress()
+    options = parse_arguments()
+    say = progress()
     require("fio")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, say) as directory:

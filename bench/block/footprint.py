@@ -146,9 +146,11 @@ def wait_until_idle(cluster: BenchmarkCluster, report: LogFunction, *, timeout: 
 def cpu(cluster: BenchmarkCluster, seconds: float) -> dict[str, float]:
     """Measure the CPU usage of each process for `seconds`, in percent of one core."""
     names = cluster.processes()
-    before, started = proc_stats.read(names), time.monotonic()
+    before = proc_stats.read(names)
+    started = time.monotonic()
     time.sleep(seconds)
-    after, took = proc_stats.read(names), time.monotonic() - started
+    after = proc_stats.read(names)
+    took = time.monotonic() - started
     return {name: 100 * used.cpu / took for name, used in sorted(proc_stats.spent(before, after, names).items())}
 
 

@@ -60,7 +60,8 @@ class Log:
 
     def append(self, seconds: float) -> float:
         """Append and sync records for `seconds`, and return the rate in records per second."""
-        before, started = self.synced, time.monotonic()
+        before = self.synced
+        started = time.monotonic()
         while time.monotonic() - started < seconds:
             path, offset, record = self._place(self.synced)
             with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb", buffering=0) as file:
@@ -78,7 +79,8 @@ class Log:
     def crash(self, fence: Callable[[], object]) -> None:
         """Call `fence` while appending, wait for the writes to fail, and unmount the file system."""
         with ThreadPoolExecutor(1) as pool:
-            before, work = self.synced, pool.submit(self.append, 120)
+            before = self.synced
+            work = pool.submit(self.append, 120)
             while self.synced < before + 10 and not work.done():
                 time.sleep(0.01)
             time.sleep(random.uniform(0, 0.1))
@@ -100,7 +102,8 @@ class Log:
 async def fence(cluster: BenchmarkCluster, path: str) -> None:
     """Fence the volume's writer by force-attaching the volume to another node, then release it."""
     layout = cluster.playground.layout()
-    client, volume = MdsClient(layout.mds_addresses, tls=layout.tls), mds.VolumeRef(path=path)
+    client = MdsClient(layout.mds_addresses, tls=layout.tls)
+    volume = mds.VolumeRef(path=path)
     try:
         await client.namespace.AttachVolume(mds.AttachVolumeRequest(volume=volume, node="other", force=True))
         await client.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=volume))

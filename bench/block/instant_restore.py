@@ -86,7 +86,8 @@ def slow_bucket(directory: Path) -> Iterator[SlowLink]:
     (directory / "buckets" / "bucket").mkdir(parents=True)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    daemons, address = Daemons(directory / "s3.log"), f"127.0.0.1:{port}"
+    daemons = Daemons(directory / "s3.log")
+    address = f"127.0.0.1:{port}"
     server = [str(ClusterPaths.default().bin / "versitygw"), "--port", address, "--quiet"]
     daemons.start("s3", [*server, "--access", _KEY, "--secret", _KEY, "posix", str(directory / "buckets")])
     try:
@@ -143,7 +144,8 @@ def back_up_database(cluster: BenchmarkCluster, directory: Path, gib: int, rows:
 
 def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -> float:
     """Return the seconds from the restore command until the first answer."""
-    rows, place = options.rows or options.gib * _ROWS_PER_GIB, directory / "restored"
+    rows = options.rows or options.gib * _ROWS_PER_GIB
+    place = directory / "restored"
     place.mkdir()
     with ExitStack() as cleanup:
         link = cleanup.enter_context(slow_bucket(directory))
@@ -162,7 +164,8 @@ def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -
         (place / "data" / "postmaster.pid").unlink()
         client = cleanup.enter_context(postgres_server(place / "data"))
         found = [client("psql", "-Atc", _FIRST_QUERY.format(rows // 2))]
-        seconds, early = time.monotonic() - started, link.received_bytes
+        seconds = time.monotonic() - started
+        early = link.received_bytes
         report(f"first answer after {seconds:.1f} s and {early / MiB:,.0f} MiB")
         report(f"reads have asked for {fetched_bytes(cluster) / MiB:,.0f} MiB of the volume")
         link.bytes_per_second = 0
@@ -180,7 +183,8 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=0, help="rows of 1 KiB; by default two thirds of the volume")
     parser.add_argument("--mib-per-second", type=int, default=20, help="the limit on downloads from the bucket")
     parser.add_argument("--dir", type=Path, help="a directory with room for five times the volume")
-    options, report = parser.parse_args(), progress()
+    options = parser.parse_args()
+    report = progress()
     require("mkfs.xfs")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, report) as directory:

@@ -52,7 +52,8 @@ def _measure_writes(cluster: BenchmarkCluster, options: argparse.Namespace, repo
 
 
 def _measure_pgbench(cluster: BenchmarkCluster, options: argparse.Namespace, directory: Path) -> Figure:
-    template, runs = directory / "pgbench", []
+    template = directory / "pgbench"
+    runs = []
     database_jobs.create_pgbench_database(template, scale=1)
     with ExitStack() as cleanup:
         for name, pool in _POOLS.items():
@@ -81,7 +82,8 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 
 def main() -> None:
-    options, say = parse_arguments(), progress()
+    options = parse_arguments()
+    say = progress()
     require("fio", "mkfs.xfs")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, say) as directory:

@@ -108,7 +108,8 @@ def main() -> None:
     parser.add_argument("--runtime", type=int, default=15, help="seconds for each of the two phases")
     parser.add_argument("--log-size", type=parse_size, default=LOG_SIZE, help="size of each chunkserver's WAL")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
-    options, say = parser.parse_args(), progress()
+    options = parser.parse_args()
+    say = progress()
     if not 1 <= options.runtime <= 60:
         parser.error("--runtime must be from 1 to 60")
     require("mkfs.xfs", *mariadb.PROGRAMS)

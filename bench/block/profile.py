@@ -69,14 +69,20 @@ class Profiler:
     def __init__(
         self, rig: BenchmarkCluster, place: str, options: argparse.Namespace, directory: Path, say: LogFunction
     ) -> None:
-        self._rig, self._place, self._options, self._directory, self._say = rig, place, options, directory, say
+        self._rig = rig
+        self._place = place
+        self._options = options
+        self._directory = directory
+        self._say = say
         self._job = next(job for job in block_jobs.JOBS if job.key == options.job)
 
     def run(self) -> Profile:
         names = self._rig.processes()
-        before, busy = proc_stats.read(names), proc_stats.machine_busy()
+        before = proc_stats.read(names)
+        busy = proc_stats.machine_busy()
         plain = self._fio("plain")
-        after, busy = proc_stats.read(names), proc_stats.machine_busy() - busy
+        after = proc_stats.read(names)
+        busy = proc_stats.machine_busy() - busy
         requests = plain.operations
         costs = {}
         for name, used in proc_stats.spent(before, after, names).items():

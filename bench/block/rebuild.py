@@ -201,7 +201,9 @@ class _Group:
 
     async def steady(self, latencies: list[float], until: asyncio.Event) -> None:
         """Issue writes at a fixed rate, and measure each one's latency from its scheduled start time."""
-        data, due, under_way = bytes(16 * KiB), time.monotonic(), set[asyncio.Task[None]]()
+        data = bytes(16 * KiB)
+        due = time.monotonic()
+        under_way = set[asyncio.Task[None]]()
 
         async def one(due: float) -> None:
             chunk = self._rng.randrange(self.load.hot) + 1

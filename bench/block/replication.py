@@ -48,7 +48,10 @@ class ReplicationBench:
         store: Path,
         report: LogFunction,
     ) -> None:
-        self._options, self._client, self._store, self._report = options, client, store, report
+        self._options = options
+        self._client = client
+        self._store = store
+        self._report = report
         self._primary, self._standby = sites
         self._baseline_intervals: int = options.baseline_intervals or options.intervals
         self.worst_age = 0.0
@@ -87,7 +90,8 @@ class ReplicationBench:
         return self._run_pgbench(self._baseline_intervals, lambda rate: None)
 
     def with_snapshots(self) -> float:
-        config, groups = self._primary.playground.layout().client_file, list[str]()
+        config = self._primary.playground.layout().client_file
+        groups = list[str]()
 
         def delete_oldest() -> None:
             call_mds(config, lambda mds: mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=groups.pop(0))), 60)
@@ -149,7 +153,8 @@ def warm_up(cluster: BenchmarkCluster, directory: Path) -> None:
 
 
 def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -> list[Figure]:
-    store, rates = directory / "store", defaultdict[str, list[float]](list)
+    store = directory / "store"
+    rates = defaultdict[str, list[float]](list)
     with ExitStack() as cleanup:
         size = (2 * options.gib + 2) * GiB
         sites = [
@@ -182,12 +187,14 @@ def measure(directory: Path, options: argparse.Namespace, report: LogFunction) -
                 report(f"pgbench {name}: {rate:,.0f} transactions per second")
                 if phase == bench.with_replication:
                     bench.end_replication()
-    points, alone = bench.points.values(), mean(rates.pop("alone"))
+    points = bench.points.values()
+    alone = mean(rates.pop("alone"))
     excess = [
         max(0, each.uploaded_bytes + bench.state_bytes - _ALLOWANCE_BYTES) / max(1, each.changed_bytes)
         for each in points
     ]
-    uploaded, changed = sum(each.uploaded_bytes for each in points), sum(each.changed_bytes for each in points)
+    uploaded = sum(each.uploaded_bytes for each in points)
+    changed = sum(each.changed_bytes for each in points)
     return [
         Figure(
             "Worst age of the newest point, s",
@@ -216,7 +223,8 @@ def main() -> None:
     parser.add_argument("--scale", type=int, default=20, help="the scale of pgbench; each unit is about 15 MiB")
     parser.add_argument("--gib", type=int, default=2, help="the size of each of the two volumes")
     parser.add_argument("--dir", type=Path, help="a directory with room for six copies of the database")
-    options, report = parser.parse_args(), progress()
+    options = parser.parse_args()
+    report = progress()
     require("fio", "mkfs.xfs")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with workspace(options.dir, report) as directory:

@@ -39,8 +39,12 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB, parse_size
 
 T = TypeVar("T")
 
-_VOLUME, _CLONE, _BUSY = "/bench", "/bench-clone", "/bench-busy"
-_WRITE, _READ, _SEQUENTIAL = "write_4k_qd32", "read_4k_qd32", "read_1m_qd4"
+_VOLUME = "/bench"
+_CLONE = "/bench-clone"
+_BUSY = "/bench-busy"
+_WRITE = "write_4k_qd32"
+_READ = "read_4k_qd32"
+_SEQUENTIAL = "read_1m_qd4"
 _JOBS = {job.key: job for job in block_jobs.JOBS}
 _BUSY_GIB = 10
 _LAYERS = 16
@@ -83,8 +87,11 @@ class SnapshotBench:
     def __init__(
         self, options: argparse.Namespace, cluster: BenchmarkCluster, runner: asyncio.Runner, directory: Path
     ) -> None:
-        self._options, self._cluster, self._runner = options, cluster, runner
-        self._report, self._layout = directory / "fio.json", cluster.playground.layout()
+        self._options = options
+        self._cluster = cluster
+        self._runner = runner
+        self._report = directory / "fio.json"
+        self._layout = cluster.playground.layout()
         self._client = Cluster(ClientConfig(mds=self._layout.mds_addresses, tls=self._layout.tls), deadline=60)
         self._numbers = count(1)
         self._socket = cluster.attach("nbd", 1, _VOLUME)
@@ -125,8 +132,10 @@ class SnapshotBench:
             time.sleep(0.2)
 
     def reads(self) -> Iterator[Figure]:
-        plain, sequential = self._rate(_READ), self._rate(_SEQUENTIAL)
-        snapshots, written = [], 0
+        plain = self._rate(_READ)
+        sequential = self._rate(_SEQUENTIAL)
+        snapshots = []
+        written = 0
         amount = self._options.size // CHUNK_SIZE * _BLOCKS_PER_CHUNK * BLOCK_SIZE
         for _ in range(_LAYERS - 1):
             snapshots.append(self._snapshot())
@@ -160,7 +169,9 @@ class SnapshotBench:
         self._delete_and_merge([source])
 
     def writes(self) -> Iterator[Figure]:
-        seconds, before, first = self._options.runtime, self._rate(_WRITE), []
+        seconds = self._options.runtime
+        before = self._rate(_WRITE)
+        first = []
         for _ in range(self._options.rounds):
             self._snapshot()
             first.append(self._fio(_WRITE).value)
@@ -172,12 +183,16 @@ class SnapshotBench:
         yield ratio(title, self._rate(_WRITE), before, "IOPS", at_least=0.9)
 
     def stall(self) -> Iterator[Figure]:
-        path, size = self._cluster.attach("fuse", _BUSY_GIB, _BUSY), 4 * CHUNK_SIZE
+        path = self._cluster.attach("fuse", _BUSY_GIB, _BUSY)
+        size = 4 * CHUNK_SIZE
         with closing(DirectDevice(path)) as device:
             for offset in (*range(0, size, MiB), *range(GiB, _BUSY_GIB * GiB, GiB)):
                 device.write(offset, os.urandom(MiB))
-        probe, window = Probe(path, size, write_share=1.0), self._options.runtime / 4
-        quiet, during, durations = [], [], []
+        probe = Probe(path, size, write_share=1.0)
+        window = self._options.runtime / 4
+        quiet = []
+        during = []
+        durations = []
         probe.start()
         try:
             for _ in range(3 * self._options.rounds):
@@ -253,10 +268,12 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # Ceph's sandbox imports `bench` from the working directory.
     os.chdir(ROOT)
-    say, figures = progress(), list[Figure]()
+    say = progress()
+    figures = list[Figure]()
     with workspace(options.dir, say) as directory:
         # The pool is sparse because most of the large volume is never written.
-        disk_size, store = (_BUSY_GIB + 3 + options.rounds) * GiB, str(directory / "backups")
+        disk_size = (_BUSY_GIB + 3 + options.rounds) * GiB
+        store = str(directory / "backups")
         with (
             benchmark_cluster(directory, say, disk_size=disk_size, sparse=True, backup_store=store) as cluster,
             asyncio.Runner() as runner,

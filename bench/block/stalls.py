@@ -95,7 +95,8 @@ class Faults:
     """Injects faults into a running cluster and undoes them."""
 
     def __init__(self, cluster: BenchmarkCluster, report: LogFunction) -> None:
-        self._rig, self._say = cluster, report
+        self._rig = cluster
+        self._say = report
 
     def inject(self, fault: str) -> tuple[float, Callable[[], None]]:
         """Inject a fault, and return its time and a function that undoes it."""
@@ -108,7 +109,8 @@ class Faults:
             found = playground.identity(name)
             if found is None:
                 raise RuntimeError(f"{name} does not run")
-            known, undo = found, self._restart
+            known = found
+            undo = self._restart
         number = signal.SIGSTOP if fault == "stop leader" else signal.SIGKILL
         moment = time.monotonic()
         if not send(known, number):

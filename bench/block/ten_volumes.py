@@ -46,7 +46,9 @@ def measure(
 ) -> Run:
     """Run one fio job on all `devices` at once, and return their total rate and its cost in CPU time."""
     names = cluster.processes()
-    before, busy, began = proc_stats.read(names), proc_stats.machine_busy(), monotonic()
+    before = proc_stats.read(names)
+    busy = proc_stats.machine_busy()
+    began = monotonic()
     depth = int(job.key.rpartition("qd")[2]) * len(devices)
     result = block_jobs.run(
         job, "fuse", ":".join(devices), size=len(devices) * _AREA_BYTES, runtime=runtime,
@@ -65,7 +67,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="repetitions, of which the median is reported")
     parser.add_argument("--log-size", type=parse_size, default=LOG_SIZE, help="size of each chunkserver's WAL")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
-    options, say = parser.parse_args(), progress()
+    options = parser.parse_args()
+    say = progress()
     if options.runtime <= 0 or options.rounds < 1:
         parser.error("--runtime and --rounds must be positive")
     require("fio")

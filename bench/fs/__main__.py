@@ -101,7 +101,9 @@ class Bench:
         yield Row(f"ls -l of {count:,}, cold", "local", "files/s", ours, theirs, 0.3)
 
     def writes(self) -> Iterator[Row]:
-        size, ours, theirs = self._scaled(1024, 4), [], []
+        size = self._scaled(1024, 4)
+        ours = []
+        theirs = []
         for turn in range(3):
             os.sync()
             theirs.append(jobs.puts(self._local / f"store{turn}", size))
@@ -171,7 +173,8 @@ class Bench:
             *((what, partial(jobs.program, command), "1/min", 0.4) for what, command in self._commands.items()),
         ]
         for what, work, unit, goal in works:
-            ours, theirs = [], []
+            ours = []
+            theirs = []
             for _ in range(3):
                 with libfuse.mounted(self._directory) as mount:
                     ours.append(work(mount))
@@ -179,9 +182,11 @@ class Bench:
             yield Row(f"not Curve, FUSE in C and memory: {what}", "local", unit, median(ours), median(theirs), goal)
 
     def takeover(self) -> Iterator[Row]:
-        device, file = self._cluster.attach("fuse", 1), self._ours / "taken over"
+        device = self._cluster.attach("fuse", 1)
+        file = self._ours / "taken over"
         file.touch()
-        ours, theirs = [], []
+        ours = []
+        theirs = []
         for _ in range(max(3, self._scaled(9))):
             process = asyncio.run(self._data_process(self._ours))
             ours.append(jobs.longest_wait(file, partial(os.kill, process, signal.SIGKILL), _SPARE_WITHIN))
@@ -244,7 +249,8 @@ def main() -> None:
     if not options.pure:
         subprocess.run(["make", "-s", "compiled"], check=True)
         os.environ["PYTHONPATH"] = str(ROOT / "build" / "compiled")
-    report, rows = progress(), []
+    report = progress()
+    rows = []
     with (
         workspace(options.dir, report) as directory,
         benchmark_cluster(directory, report, disk_size=2 * GiB) as cluster,

@@ -58,11 +58,15 @@ def name(number: int) -> bytes:
 
 async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
     """Create the files, and return the inode numbers of their directories."""
-    rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
+    rng = random.Random(1)
+    numbers = itertools.count(1)
+    directories = []
+    logged = 0
 
     def do(command: BaseCommand[ReplyT], session: int = 1) -> ReplyT:
         nonlocal logged
-        number, payload = next(numbers), encode(command)
+        number = next(numbers)
+        payload = encode(command)
         header = state_machine.encode_header(RequestHeader(1, 1, 0, session, 1, number, number).pack(), time.time())
         outcome = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
         result = outcome.result if isinstance(outcome, CommandOutcome) else outcome
@@ -73,7 +77,9 @@ async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
         return reply
 
     do(FormatPartition(time.time_ns(), 600), 0)
-    grant, nodes, sent = do(AcquireLease(ROOT_INO, need_inos=True)).grant, InoPool(), 0
+    grant = do(AcquireLease(ROOT_INO, need_inos=True)).grant
+    nodes = InoPool()
+    sent = 0
 
     def make(parent: int, called: bytes, mode: int) -> int:
         node = nodes.next
@@ -84,7 +90,8 @@ async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
     for first in range(0, files, _IN_A_BATCH):
         assert grant is not None
         nodes.add(grant)
-        now, changes = time.time_ns(), list[JournaledCommand]()
+        now = time.time_ns()
+        changes = list[JournaledCommand]()
         for number in range(first, min(first + _IN_A_BATCH, files)):
             if number % _IN_A_DIRECTORY == 0:
                 directories.append(make(ROOT_INO, b"%d" % number, stat.S_IFDIR | 0o755))
@@ -121,7 +128,8 @@ async def copy(replica: MetadataStateMachine) -> tuple[int, float]:
             await asyncio.sleep(0)
             longest = max(longest, time.thread_time() - began)
 
-    watching, size = asyncio.create_task(measure_loop_delay()), 0
+    watching = asyncio.create_task(measure_loop_delay())
+    size = 0
     await asyncio.sleep(0)
     source = await replica.snapshot()
     async for piece in source.pieces():
@@ -139,7 +147,8 @@ def encode_inodes() -> tuple[int, float]:
         Inode(bits(32), bits(16), bits(16), bits(16), 1, bits(61), bits(61), bits(61), bits(32))
         for _ in range(_RANDOM_INODES)
     ]
-    began, prefix = time.thread_time(), keys.prefix(1, 0)
+    began = time.thread_time()
+    prefix = keys.prefix(1, 0)
     data = dump_format.DumpWriter().pairs((prefix + keys.key(keys.INODE, each.ino), encode(each)) for each in inodes)
     return len(data), time.thread_time() - began
 

@@ -63,7 +63,8 @@ def _read(tree: Path) -> int:
     count = 0
     for directory, _, names in os.walk(tree):
         for name in names:
-            descriptor, expected = os.open(f"{directory}/{name}", os.O_RDONLY), _content(name)
+            descriptor = os.open(f"{directory}/{name}", os.O_RDONLY)
+            expected = _content(name)
             found = os.read(descriptor, len(expected))
             os.close(descriptor)
             if found != expected:
@@ -92,7 +93,8 @@ def main() -> None:
         say("cloning")
         on_cluster(layout, partial(_clone, count=options.files // _FILES_PER_CLONE - 1))
         with cold_mount(layout, _NAME, directory / "mount") as mount, ThreadPoolExecutor(_READERS) as pool:
-            status, total = Path(f"/proc/{asyncio.run(_data_process(layout))}/status"), 0
+            status = Path(f"/proc/{asyncio.run(_data_process(layout))}/status")
+            total = 0
             for count in pool.map(_read, mount.iterdir()):
                 total += count
                 peak, now = (int(size) // KiB for size in re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", status.read_text()))

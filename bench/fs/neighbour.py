@@ -72,13 +72,15 @@ def run(mount: Path, other_mount: Path, store_size: int, seconds: float, report:
 
     On a slow machine this takes longer, because the rewriter always writes as much as the store can hold.
     """
-    outcome, finished = Outcome(), threading.Event()
+    outcome = Outcome()
+    finished = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         neighbour = pool.submit(_write_and_verify, mount, other_mount, store_size // 64, outcome, finished)
         try:
             for pattern in PATTERNS:
                 tally = outcome.rewriter[pattern] = Tally()
-                started, turn = time.monotonic(), 0
+                started = time.monotonic()
+                turn = 0
                 while not neighbour.done() and (
                     time.monotonic() - started < seconds / len(PATTERNS)
                     or (tally.written < store_size // len(PATTERNS) and not tally.no_space)

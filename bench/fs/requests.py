@@ -48,7 +48,8 @@ def _count_requests(cluster: BenchmarkCluster) -> tuple[Counter[str], Counter[st
 def _measure(cluster: BenchmarkCluster, meter: Meter, step: Step) -> str:
     """Run a step, and return its costs per unit as text."""
     mounts = [pid for pid, kind in meter.daemons().items() if kind == "data process"]
-    before, written = _count_requests(cluster), sum(map(proc_stats.bytes_written, mounts))
+    before = _count_requests(cluster)
+    written = sum(map(proc_stats.bytes_written, mounts))
     cpu = meter.measure(step)
     written = sum(map(proc_stats.bytes_written, mounts)) - written
     fuse, remote = (now - earlier for now, earlier in zip(_count_requests(cluster), before, strict=True))

@@ -71,7 +71,8 @@ class Load:
 
     async def measure(self, job: str, count: int, seconds: float, servers: list[cpu_limit.LimitedProcess]) -> Sample:
         """Run a job in the first `count` partitions."""
-        operation, stop = self._create if job == "creates" else self._look_up, asyncio.Event()
+        operation = self._create if job == "creates" else self._look_up
+        stop = asyncio.Event()
 
         async def repeat(client: MetadataClient, directory: int) -> None:
             while not stop.is_set():
@@ -130,7 +131,8 @@ def _show(results: dict[tuple[str, int], Sample]) -> None:
     headers = ("JOB", "PARTITIONS", "PER SECOND", "RATIO", "GOAL", "METASERVER CPU", "GENERATOR CPU", "MACHINE CPU")
     table = output.columns(headers, left=("JOB",))
     for (job, count), sample in results.items():
-        ratio, goal = sample.rate / results[job, 1].rate, GOALS.get((job, count))
+        ratio = sample.rate / results[job, 1].rate
+        goal = GOALS.get((job, count))
         verdict = "" if goal is None else f"{goal} {'met' if ratio >= goal else 'MISSED'}"
         table.add_row(job, str(count), f"{sample.rate:.0f}", f"{ratio:.2f}", verdict, *(f"{x:.0%}" for x in sample[1:]))
     output.console(150).print(table)

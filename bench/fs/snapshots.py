@@ -48,7 +48,8 @@ def compare_with_cp(layout: PlaygroundLayout, mount: Path, files: int) -> Iterat
             (mount / "source" / path.parent).mkdir()
         (mount / "source" / path).write_bytes(os.urandom(_FILE_SIZE))
     subprocess.run(["sync", mount / "source"], check=True)
-    before, started = on_cluster(layout, _stored_bytes), time.monotonic()
+    before = on_cluster(layout, _stored_bytes)
+    started = time.monotonic()
     on_cluster(layout, _snapshot_and_restore)
     seconds = time.monotonic() - started
     yield Row("bytes copied", f"{before:,} in the store before", on_cluster(layout, _stored_bytes) - before, 0)
@@ -61,7 +62,8 @@ def compare_with_cp(layout: PlaygroundLayout, mount: Path, files: int) -> Iterat
 
 def measure_latency(layout: PlaygroundLayout, mount: Path, rounds: int) -> Row:
     """Time synced writes in the source directory while snapshots of it alternate with pauses."""
-    path, stop = mount / "source" / "log", mount.parent / "stop"
+    path = mount / "source" / "log"
+    stop = mount.parent / "stop"
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         writes = pool.submit(time_writes, path, stop)
         try:
@@ -118,7 +120,8 @@ def main() -> None:
     if options.files < 1 or options.rounds < 1:
         parser.error("--files and --rounds must be at least 1")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    report, store_size = progress(), (1 + 3 * options.files * _FILE_SIZE // GiB) * GiB
+    report = progress()
+    store_size = (1 + 3 * options.files * _FILE_SIZE // GiB) * GiB
     with (
         workspace(options.dir, report) as directory,
         benchmark_cluster(directory, report, disk_size=store_size + GiB) as cluster,

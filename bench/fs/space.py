@@ -143,7 +143,9 @@ class Job:
 
     def overwrites(self) -> Iterator[Row]:
         """Overwrite random pages of a file that has as many pages as there are writes, and then truncate it."""
-        path, rng, page = self._mount / "file", random.Random(1), 16 * KiB
+        path = self._mount / "file"
+        rng = random.Random(1)
+        page = 16 * KiB
         size = self._options.writes * page
         _write(path, [0], size)
         offsets = [rng.randrange(0, size, page) for _ in range(self._options.writes)]
@@ -181,7 +183,8 @@ class Job:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             for turn in range(self._options.rounds):
                 _write(self._mount / "fragmented", range(0, CHUNK_SIZE, 64 * KiB), _OBJECT_WRITE)
-                path, stop = self._mount / f"foreground{turn}", self._directory / f"stop{turn}"
+                path = self._mount / f"foreground{turn}"
+                stop = self._directory / f"stop{turn}"
                 writes = pool.submit(time_writes, path, stop)
                 try:
                     wait_until(path.exists, "the foreground writer")
@@ -201,7 +204,8 @@ class Job:
         """Commit single rows from one client, on the file system and on a block volume with xfs."""
         times: dict[mariadb.MariaDb, list[float]] = {}
         with self._worker(), ExitStack() as closing:
-            volume, device = Log("xfs", self._directory / "xfs"), self._cluster.attach("fuse", 1)
+            volume = Log("xfs", self._directory / "xfs")
+            device = self._cluster.attach("fuse", 1)
             closing.callback(self._cluster.remove, "fuse")
             volume.mount(device)
             closing.callback(volume.unmount)
@@ -287,7 +291,8 @@ def _default_bandwidth(session: MaintenanceSession) -> TokenBucket:
 
 async def _upload(session: MaintenanceSession) -> None:
     """Upload as many objects as the compaction of one chunk does, one at a time."""
-    bandwidth, data = _default_bandwidth(session), os.urandom(OBJECT_SIZE)
+    bandwidth = _default_bandwidth(session)
+    data = os.urandom(OBJECT_SIZE)
     await session.renew(ROOT_INO)  # Only the objects of a session that a partition knows are ever collected.
     for number in range(CHUNK_SIZE // OBJECT_SIZE):
         await asyncio.sleep(bandwidth.take(OBJECT_SIZE, session.metadata.clock.monotonic()))
@@ -317,9 +322,11 @@ async def _collect(session: MaintenanceSession) -> None:
 async def _stored_mib(session: MaintenanceSession) -> float:
     """Collect the garbage, and return the size of the objects that the store then lists plus that of inline data."""
     await _collect(session)
-    total, after = (await space.read_partition(session.metadata, ROOT_INO)).usage.inline, ""
+    total = (await space.read_partition(session.metadata, ROOT_INO)).usage.inline
+    after = ""
     while page := await session.stores.client(0).listing(after):
-        total, after = total + sum(size for name, size in page if name != MARKER_NAME), page[-1][0]
+        total = total + sum(size for name, size in page if name != MARKER_NAME)
+        after = page[-1][0]
     return total / MiB
 
 
@@ -345,7 +352,8 @@ def _read_rate(path: Path) -> float:
 
 def time_writes(path: Path, stop: Path) -> list[tuple[float, float]]:
     """Extend a file by synced writes until the file `stop` exists. Return the monotonic start and end of each write."""
-    data, times = os.urandom(_OBJECT_WRITE), [time.monotonic()]
+    data = os.urandom(_OBJECT_WRITE)
+    times = [time.monotonic()]
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC), "wb", buffering=0) as file:
         while not stop.exists():
             file.write(data)

@@ -64,7 +64,8 @@ def _measure(
             # The first files open the connections and grow the servers' buffers.
             list(pool.map(work, paths[:_THREADS]))
             with cpu_limit.limited(servers.values(), options.cores) as limited:
-                before, started = [each.cpu_seconds() for each in limited], time.monotonic()
+                before = [each.cpu_seconds() for each in limited]
+                started = time.monotonic()
                 list(pool.map(work, paths[_THREADS:]))
                 seconds = time.monotonic() - started
                 used = [each.cpu_seconds() - start for each, start in zip(limited, before, strict=True)]
@@ -81,7 +82,8 @@ def _measure(
 async def _check_free_map(cluster: Cluster, filesystem: str, volume: str, objects: int) -> repair.Report:
     """Add small objects to a file system's first store, and check the volume of that store."""
     async with lifecycle.admin_access(cluster, filesystem) as (grant, _):
-        store, numbers = grant.stores(cluster).client(0), iter(range(objects))
+        store = grant.stores(cluster).client(0)
+        numbers = iter(range(objects))
 
         async def fill() -> None:
             for number in numbers:
@@ -104,7 +106,8 @@ def main() -> None:
         parser.error("--cores must be at least 0.01, --mib from 32 to 256, and --objects at most 100000")
     require()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    report, pids = progress(), list[int]()
+    report = progress()
+    pids = list[int]()
     with (
         workspace(options.dir, report) as directory,
         benchmark_cluster(directory, report, disk_size=3 * GiB) as cluster,

@@ -28,7 +28,11 @@ WORKLOADS = {
 """The label of each fio job in the chart, in display order."""
 
 # The layout, in pixels.
-WIDTH, BARS_LEFT, BARS_TOP, MAX_BAR_WIDTH, ROW_HEIGHT = 760, 280, 84, 420, 28
+WIDTH = 760
+BARS_LEFT = 280
+BARS_TOP = 84
+MAX_BAR_WIDTH = 420
+ROW_HEIGHT = 28
 
 
 def _frame(title: str, method: str, bottom: int) -> list[str]:
@@ -57,7 +61,8 @@ def render(run: Mapping[str, Any]) -> str:
         f'<text x="{raw_disk}" y="{BARS_TOP - 12}" text-anchor="middle" fill="#59636e">raw disk</text>',
     ]
     for row, (label, ratio) in enumerate(ratios.items()):
-        top, width = BARS_TOP + row * ROW_HEIGHT, round(ratio * scale)
+        top = BARS_TOP + row * ROW_HEIGHT
+        width = round(ratio * scale)
         lines += [
             f'<text x="{BARS_LEFT - 10}" y="{top + 14}" text-anchor="end">{label}</text>',
             f'<rect x="{BARS_LEFT}" y="{top}" width="{width}" height="19" fill="#2f6fb7"/>',
@@ -83,7 +88,8 @@ def render_file_systems() -> str:
     lefts = {key: BARS_LEFT + number * column for number, key in enumerate(systems)}
     lines += [f'<text x="{lefts[key]}" y="{BARS_TOP - 10}">{name}</text>' for key, name in systems.items()]
     for row, (label, found) in enumerate(results.items()):
-        top, best = BARS_TOP + row * ROW_HEIGHT, max(found[system]["rate"] for system in systems)
+        top = BARS_TOP + row * ROW_HEIGHT
+        best = max(found[system]["rate"] for system in systems)
         lines.append(f'<text x="{BARS_LEFT - 10}" y="{top + 14}" text-anchor="end">{label}</text>')
         for system, left in lefts.items():
             rate, color = found[system]["rate"], "#8ab8ec" if system == "curve" else "#d0d7de"

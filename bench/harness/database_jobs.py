@@ -98,7 +98,8 @@ def postgres_server(data: Path) -> Iterator[Callable[..., str]]:
 
     with tempfile.TemporaryDirectory() as scratch:
         shutil.chown(scratch, "postgres")
-        daemons, connection = Daemons(Path(scratch, "log")), (f"--host={scratch}", "--username=postgres")
+        daemons = Daemons(Path(scratch, "log"))
+        connection = (f"--host={scratch}", "--username=postgres")
         options = ["-D", str(data), "-k", scratch, "--listen_addresses=", "--shared_buffers=256MB", "--autovacuum=off"]
         daemons.start("postgres", [*AS_POSTGRES, str(program("postgres")), *options])
         try:

@@ -118,7 +118,8 @@ def volume_store(
         "keyring": str(layout.keyring),
         **layout.tls_section,
     }
-    file, log = layout.directory / "config" / f"{name}.yaml", layout.logs / f"{name}.log"
+    file = layout.directory / "config" / f"{name}.yaml"
+    log = layout.logs / f"{name}.log"
     file.write_text(yaml.safe_dump(config))
     environment = {key: value for key, value in os.environ.items() if not key.startswith("CURVE_")}
     environment.update(variables or {})

@@ -140,7 +140,8 @@ def small_writes(path: Path, mebibytes: int) -> float:
 
 def puts(parent_directory: Path, mebibytes: int) -> float:
     """Return the MiB/s of uploading to a directory object store, with the object size that a mount uses."""
-    store, block = DirectoryStore(parent_directory), os.urandom(OBJECT_SIZE)
+    store = DirectoryStore(parent_directory)
+    block = os.urandom(OBJECT_SIZE)
     numbers = iter(range(mebibytes * MiB // OBJECT_SIZE))
 
     async def put() -> None:
@@ -178,7 +179,9 @@ def program(command: list[str], place: Path) -> float:
 
 def longest_wait(path: Path | str, fault: Callable[[], object], seconds: float) -> float:
     """Return the longest latency of serial, durable 4 KiB writes during `fault` and for `seconds` after it."""
-    file, waits, end = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC), [], threading.Event()
+    file = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
+    waits = []
+    end = threading.Event()
 
     def write() -> None:
         with mmap.mmap(-1, 4 * KiB) as aligned:

@@ -52,7 +52,8 @@ class Probe:
 
     def __init__(self, device: str, size: int, *, threads: int = 8, seed: int = 1, write_share: float = 0.7) -> None:
         self._write_share = write_share
-        self._device, self._blocks = device, size // BLOCK
+        self._device = device
+        self._blocks = size // BLOCK
         self._stop = threading.Event()
         self._spans: list[list[Span]] = [[] for _ in range(threads)]
         self._pending: list[float | None] = [None] * threads

@@ -156,7 +156,9 @@ def parse_perf_script(text: str, names: Mapping[int, str]) -> dict[str, Counter[
         matched = _SAMPLE.match(line)
         if matched is None:
             continue
-        pid, symbol, where = int(matched[1]), matched[2], matched[3]
+        pid = int(matched[1])
+        symbol = matched[2]
+        where = matched[3]
         if pid not in names:
             continue
         place = "kernel" if where.startswith(("[kernel", "[guest.kernel")) else os.path.basename(where)

@@ -98,15 +98,20 @@ class Meter:
         os.sync()
         if step.from_disk:
             evict(self._directory)
-        disk, written = disk_stats.read(self._directory), _replica_bytes(daemons)
-        cpu, start = _cpu_seconds(daemons), time.perf_counter()
+        disk = disk_stats.read(self._directory)
+        written = _replica_bytes(daemons)
+        cpu = _cpu_seconds(daemons)
+        start = time.perf_counter()
         outcome = step.run()
-        amount, seconds = float(step.amount), time.perf_counter() - start
+        amount = float(step.amount)
+        seconds = time.perf_counter() - start
         if isinstance(outcome, block_jobs.Result):
-            amount, seconds = outcome.operations, outcome.operations / outcome.value
+            amount = outcome.operations
+            seconds = outcome.operations / outcome.value
         # The slowest replica is still working.
         self._wait_until_quiet(daemons)
-        spent, elapsed = _cpu_seconds(daemons), time.perf_counter() - start
+        spent = _cpu_seconds(daemons)
+        elapsed = time.perf_counter() - start
         found = {"rate": amount / seconds}
         for kind in CPU_KINDS if daemons else ():
             busy = spent[kind] - cpu[kind] - self._idle_cores.get(kind, 0.0) * elapsed
@@ -141,9 +146,11 @@ def _cpu_seconds(daemons: dict[int, str]) -> dict[str, float]:
 
 def _cores(daemons: dict[int, str], seconds: float) -> dict[str, float]:
     """Return the number of cores that each kind of daemon uses during the next `seconds`."""
-    before, start = _cpu_seconds(daemons), time.perf_counter()
+    before = _cpu_seconds(daemons)
+    start = time.perf_counter()
     time.sleep(seconds)
-    after, elapsed = _cpu_seconds(daemons), time.perf_counter() - start
+    after = _cpu_seconds(daemons)
+    elapsed = time.perf_counter() - start
     return {kind: (after[kind] - before[kind]) / elapsed for kind in PROCESS_KINDS}
 
 

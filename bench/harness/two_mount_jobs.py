@@ -103,7 +103,8 @@ def shared_directory(first: Path, second: Path, scale: float = 1) -> Iterator[St
 def tree(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Extract, list, read and remove the sources of Python's standard library."""
     sources = _sources(scale)
-    count, size = len(sources), sum(file.stat().st_size for file in sources)
+    count = len(sources)
+    size = sum(file.stat().st_size for file in sources)
 
     def extract(archive: str) -> None:
         subprocess.run(["tar", "xf", archive, "--no-same-owner", "-C", first], check=True)
@@ -164,7 +165,8 @@ def large_file(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
 
 
 def four_large_files(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
-    size, names = scaled(256, scale), [str(number) for number in range(_WORKERS)]
+    size = scaled(256, scale)
+    names = [str(number) for number in range(_WORKERS)]
     yield Step(
         "1 MiB writes, four writers (MiB/s)",
         size,
@@ -181,21 +183,26 @@ def four_large_files(first: Path, second: Path, scale: float = 1) -> Iterator[St
 
 
 def random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
-    size, count, path = scaled(128, scale), scaled(300, scale), second / "random"
+    size = scaled(128, scale)
+    count = scaled(300, scale)
+    path = second / "random"
     _write_large(first / path.name, size)
     yield Step("4 KiB random reads, cold (1/s)", count, lambda: _read_randomly(path, size, count), goals.RANDOM_READS)
 
 
 def many_random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Read the same file as `random_reads`, but for long enough that caching can have an effect."""
-    size, count, path = scaled(128, scale), scaled(3000, scale), second / "random"
+    size = scaled(128, scale)
+    count = scaled(3000, scale)
+    path = second / "random"
     _write_large(first / path.name, size)
     yield Step("3,000 random reads of 4 KiB, cold (1/s)", count, lambda: _read_randomly(path, size, count))
 
 
 def disk_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Read files that neither the mount nor the servers have in the page cache."""
-    size, count = scaled(96, scale), scaled(300, scale)
+    size = scaled(96, scale)
+    count = scaled(300, scale)
     for name in "large", "random":
         _write_large(first / name, size)
     yield Step(
@@ -227,13 +234,16 @@ def synced_appends(first: Path, second: Path, scale: float = 1) -> Iterator[Step
 
 
 def database_pages(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
-    size, count = scaled(32, scale), scaled(1000, scale)
-    image, rng = bytearray(_BLOCK * size), random.Random(3)
+    size = scaled(32, scale)
+    count = scaled(1000, scale)
+    image = bytearray(_BLOCK * size)
+    rng = random.Random(3)
 
     def overwrite() -> None:
         with (first / "pages").open("r+b", buffering=0) as file:
             for _ in range(count):
-                start, page = rng.randrange(0, len(image), 8 * KiB), rng.randbytes(8 * KiB)
+                start = rng.randrange(0, len(image), 8 * KiB)
+                page = rng.randbytes(8 * KiB)
                 image[start : start + len(page)] = page
                 os.pwrite(file.fileno(), page, start)
                 os.fsync(file)
@@ -252,7 +262,8 @@ def _git(directory: Path, *arguments: str) -> str:
 
 def git(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Clone a repository with a part of Python's standard library, and check its status on both mounts."""
-    sources, runs = _sources(scale / 2), 5
+    sources = _sources(scale / 2)
+    runs = 5
 
     def status(mount: Path, count: int) -> None:
         for _ in range(count):
@@ -308,7 +319,8 @@ def sqlite_wal(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
 
 def data_loader(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Read samples of 128 KiB in random order with parallel readers, as the training of a model does."""
-    count, rng = scaled(400, scale), random.Random(4)
+    count = scaled(400, scale)
+    rng = random.Random(4)
 
     def content(number: int) -> bytes:
         start = number % (512 * KiB)

@@ -30,8 +30,10 @@ def _microseconds(work: Callable[[], object], rounds: int) -> float:
 
 
 def _row(unit: int, rounds: int) -> str:
-    gcm, stored = AESGCM(os.urandom(32)), unit + TAG_BYTES
-    plain, encrypted = memoryview(bytearray(MiB)), memoryview(bytearray(MiB // unit * stored))
+    gcm = AESGCM(os.urandom(32))
+    stored = unit + TAG_BYTES
+    plain = memoryview(bytearray(MiB))
+    encrypted = memoryview(bytearray(MiB // unit * stored))
 
     def encrypt() -> None:
         for n in range(MiB // unit):
@@ -41,7 +43,8 @@ def _row(unit: int, rounds: int) -> str:
         for n in range(MiB // unit):
             gcm.decrypt_into(n.to_bytes(12), encrypted[n * stored :][:stored], None, plain[n * unit :][:unit])
 
-    encryption, decryption = _microseconds(encrypt, rounds), _microseconds(decrypt, rounds)
+    encryption = _microseconds(encrypt, rounds)
+    decryption = _microseconds(decrypt, rounds)
     return (
         f"{unit // KiB:>4} KiB  {encryption:14.0f}  {decryption:14.0f}  {decryption * unit / MiB:15.1f}  "
         f"{(unit + BLOCK_SIZE) // KiB:>17}  {_PIB // unit * TAG_BYTES // GiB:>19,}"
@@ -65,7 +68,8 @@ def _compare_buffers(rounds: int) -> str:
 
         return _microseconds(read, rounds) * MiB / (len(buffers) * OBJECT_SIZE)
 
-    new, in_place = measure(message.decrypt), measure(message.decrypt_in_place)
+    new = measure(message.decrypt)
+    in_place = measure(message.decrypt_in_place)
     return f"µs/MiB to decrypt objects into new buffers: {new:.0f}, in place: {in_place:.0f}"
 
 

@@ -27,7 +27,10 @@ from curve_storage.units import BLOCK_SIZE
 RECORD = os.urandom(HEADER_SIZE + BLOCK_SIZE)
 """A 4 KiB write with its header, which is not a multiple of the page size."""
 PADDED_SIZE = 2 * BLOCK_SIZE
-APPEND, OVERWRITE, DIRECT, WAL = "append", "overwrite", "aligned direct overwrite", "WAL"
+APPEND = "append"
+OVERWRITE = "overwrite"
+DIRECT = "aligned direct overwrite"
+WAL = "WAL"
 
 
 def open_logs(directory: Path, records: int, cleanup: ExitStack) -> dict[str, Callable[[int], object]]:
@@ -41,7 +44,8 @@ def open_logs(directory: Path, records: int, cleanup: ExitStack) -> dict[str, Ca
         return descriptor
 
     size = records * PADDED_SIZE
-    growing, preallocated = create("append", 0), create("overwrite", size)
+    growing = create("append", 0)
+    preallocated = create("overwrite", size)
     direct = create("direct", size, os.O_DIRECT | os.O_DSYNC)
     segment = cleanup.enter_context(closing(disk.create("segment", size)))
     aligned = cleanup.enter_context(mmap.mmap(-1, PADDED_SIZE))
@@ -76,7 +80,8 @@ def main() -> None:
                 started = time.perf_counter()
                 write(number)
                 samples[method].append(time.perf_counter() - started)
-    report, medians = Report(), {method: statistics.median(each) for method, each in samples.items()}
+    report = Report()
+    medians = {method: statistics.median(each) for method, each in samples.items()}
     for method, seconds in medians.items():
         report.figure(f"Median latency: {method}", seconds * 1e6, "µs")
     report.figure(f"{WAL} / {APPEND}", medians[WAL] / medians[APPEND], at_most=1)

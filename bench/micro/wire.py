@@ -64,7 +64,8 @@ class Echo(asyncio.BufferedProtocol):
 
     def __init__(self, request: int, reply: int) -> None:
         self._buffer = bytearray(256 * KiB)
-        self._request, self._reply = request, bytes(reply)
+        self._request = request
+        self._reply = bytes(reply)
         self._got = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -181,10 +182,13 @@ async def measure_wire(
             await channel.call(kind, meta, data, timeout=10)
             count += 1
 
-    server_before, before, started = query_cpu_seconds(pipe), cpu(), time.perf_counter()
+    server_before = query_cpu_seconds(pipe)
+    before = cpu()
+    started = time.perf_counter()
     await asyncio.gather(*[worker() for _ in range(depth)])
     elapsed = time.perf_counter() - started
-    client, server = cpu() - before, query_cpu_seconds(pipe) - server_before
+    client = cpu() - before
+    server = query_cpu_seconds(pipe) - server_before
     await pool.close()
     return figures(count, elapsed, client, server)
 
@@ -192,13 +196,16 @@ async def measure_wire(
 async def measure_echo(pipe: Connection, port: int, job: tuple[Any, ...], seconds: float) -> dict[str, float]:
     _name, _kind, size, reply, depth = job
     loop = asyncio.get_running_loop()
-    server_before, before, started = query_cpu_seconds(pipe), cpu(), time.perf_counter()
+    server_before = query_cpu_seconds(pipe)
+    before = cpu()
+    started = time.perf_counter()
     protocol = EchoClient(*sizes(size, reply), depth)
     transport, _ = await loop.create_connection(lambda: protocol, "127.0.0.1", port)
     await asyncio.sleep(seconds)
     protocol.running = False
     elapsed = time.perf_counter() - started
-    client, server = cpu() - before, query_cpu_seconds(pipe) - server_before
+    client = cpu() - before
+    server = query_cpu_seconds(pipe) - server_before
     transport.abort()
     return figures(protocol.done, elapsed, client, server)
 

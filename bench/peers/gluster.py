@@ -54,7 +54,8 @@ class Gluster:
     """A single-host GlusterFS cluster in a directory."""
 
     def __init__(self, directory: Path, *, strict: bool = False) -> None:
-        self._directory, self._strict = directory, strict
+        self._directory = directory
+        self._strict = strict
         self._mount = directory / "mnt"
         self._daemons = Daemons(directory / "log")
 

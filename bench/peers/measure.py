@@ -23,9 +23,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     directory.mkdir(parents=True, exist_ok=True)
     peer: Ceph | Gluster
     if options.system == "ceph":
-        peer, target = Ceph(directory), "rbd"
+        peer = Ceph(directory)
+        target = "rbd"
     else:
-        peer, target = Gluster(directory, strict=options.system == "gluster-strict"), "file"
+        peer = Gluster(directory, strict=options.system == "gluster-strict")
+        target = "file"
     results: dict[str, Any] = {}
     try:
         report("starting")
@@ -49,7 +51,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def measure_after_snapshots(peer: Ceph, image: str, job: block_jobs.Job, options: argparse.Namespace) -> float:
     """Return the median result of a job that starts right after a new snapshot."""
-    values, report = [], options.directory / "fio.json"
+    values = []
+    report = options.directory / "fio.json"
     for _ in range(options.snapshots):
         peer.snapshot()
         found = block_jobs.run(

@@ -21,7 +21,8 @@ MEANING = {
 
 def ratio_to_peer(results: Mapping[str, Any], peer: str) -> float | None:
     """Return Curve's NBD result as a multiple of a peer's, or None if either is missing."""
-    ours, theirs = results.get("nbd"), results.get(peer)
+    ours = results.get("nbd")
+    theirs = results.get(peer)
     return round(ours / theirs, 2) if ours and theirs else None
 
 

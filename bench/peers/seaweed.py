@@ -14,7 +14,8 @@ from e2e.testcluster.images import conda as conda
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-_MASTER, _FILER = "127.0.0.1:9333", "127.0.0.1:8888"
+_MASTER = "127.0.0.1:9333"
+_FILER = "127.0.0.1:8888"
 
 
 def install() -> None:

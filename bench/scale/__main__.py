@@ -43,7 +43,8 @@ def main() -> int:
         failed = [name for name in cases if subprocess.call([sys.executable, "-m", "bench.scale", name])]
         print(f"Failed or missed a goal: {', '.join(failed)}" if failed else "All goals were met.")
         return 1 if failed else 0
-    case, report = cases[arguments.case], Report()
+    case = cases[arguments.case]
+    report = Report()
     print(f"{arguments.case}: {title(case)}", flush=True)
     if inspect.iscoroutine(result := case.run(arguments, report)):
         uvloop.run(result)

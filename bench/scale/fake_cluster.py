@@ -217,7 +217,8 @@ class BigCluster:
 
         Return the cost and the reply bytes.
         """
-        cost, sent = Cost(), 0
+        cost = Cost()
+        sent = 0
         end = (number or self.size.chunkservers) + 1
         for start in range(1, end, 100):
             block = [n for n in range(start, min(start + 100, end)) if n not in silent]

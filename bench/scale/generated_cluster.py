@@ -101,7 +101,8 @@ class GeneratedCluster:
         return {volume: VolumeUsage(size, size, size) for volume, size in sizes.items()}
 
     def inventory(self, copyset: int) -> Inventory:
-        every, numbers = (1 << CHUNKS_PER_SEGMENT) - 1, range(copyset - 1, len(self._owners), len(self.copysets))
+        every = (1 << CHUNKS_PER_SEGMENT) - 1
+        numbers = range(copyset - 1, len(self._owners), len(self.copysets))
         parts = [SegmentPart(self._owners[number], self.place(number)[1], every, every) for number in numbers]
         return Inventory(facts=self.facts[copyset], fences={part.volume: 1 for part in parts}, segments=parts)
 
@@ -150,7 +151,8 @@ class SimulatedChunkserver:
         request.reply()
 
     async def send_heartbeats(self, mds: MdsClient) -> None:
-        cluster, disk = self._cluster, self._disk
+        cluster = self._cluster
+        disk = self._disk
         replicas = [
             pb.CopysetReport(
                 pool_id=POOL, copyset_id=each, leader=cluster.leader(each) == disk, term=1, epoch=1, voters=members
@@ -158,7 +160,8 @@ class SimulatedChunkserver:
             for each in cluster.copysets
             if disk in (members := cluster.members(each))
         ]
-        full, mark = True, pb.MetadataMark()
+        full = True
+        mark = pb.MetadataMark()
         await asyncio.sleep(random.random() * HEARTBEAT_SECONDS)
         while True:
             self._asked.clear()
@@ -172,7 +175,8 @@ class SimulatedChunkserver:
             except CurveError:
                 full = True
             else:
-                full, mark = reply.want_full, reply.mark if reply.mark.term else mark
+                full = reply.want_full
+                mark = reply.mark if reply.mark.term else mark
                 if full:
                     continue
             with suppress(TimeoutError):
@@ -184,7 +188,8 @@ class SimulatedWriter(VolumeSession):
 
     def __init__(self, volume: int, mds: MdsClient, renewed: set[int]) -> None:
         super().__init__(mds, path="", volume_id=volume, epoch=1, read_only=False)
-        self._id, self.generation = session_of(volume), 1
+        self._id = session_of(volume)
+        self.generation = 1
         self._renewed = renewed
 
     async def renew(self, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True) -> None:

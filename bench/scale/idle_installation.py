@@ -77,7 +77,8 @@ class Meter:
         self._last_cpu: dict[int, float] | None = None
 
     def sample(self) -> None:
-        memory, cpu = Counter[str](), {}
+        memory = Counter[str]()
+        cpu = {}
         for pid, uid in processes_of_pods().items():
             with suppress(OSError):
                 cpu[pid] = proc_stats.read_process(pid).cpu
@@ -130,7 +131,8 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
         return list(cluster.get("pods", "-n", NAMESPACE)["items"])
 
     time.sleep(arguments.settle)
-    pods, meter = list_pods(), Meter()
+    pods = list_pods()
+    meter = Meter()
     seen = {pod["metadata"]["uid"]: pod for pod in pods}
     meter.sample()
     looked_up = set(meter.memory)

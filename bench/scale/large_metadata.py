@@ -99,7 +99,8 @@ def _time_takeover(etcd: EtcdConfig, addresses: list[str], leader_pid: int) -> f
     """Kill the leader, and return the seconds from the end of its lease until another MDS answers a client."""
 
     async def measure() -> float:
-        client, mds = EtcdClient(etcd, deadline=60, attempt=30), MdsClient(addresses, deadline=120)
+        client = EtcdClient(etcd, deadline=60, attempt=30)
+        mds = MdsClient(addresses, deadline=120)
         former = (await read_candidates(client, ELECTION_KEY))[0]
 
         async def has_lease_ended() -> bool:
@@ -134,7 +135,8 @@ class Daemons:
         return MdsClient([self.addresses[name] for name in NAMES], deadline=120)
 
     def start_etcd(self) -> None:
-        client, peer = f"http://{self.addresses['etcd']}", f"http://{free_address()}"
+        client = f"http://{self.addresses['etcd']}"
+        peer = f"http://{free_address()}"
         self._start("etcd", [
             find_etcd(), "--data-dir", str(self.directory / "etcd"), "--quota-backend-bytes", str(8 * GiB),
             "--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer,
@@ -142,7 +144,8 @@ class Daemons:
         ])  # fmt: skip
 
     def start_mds(self, name: str) -> None:
-        config, address = self.directory / f"{name}.yaml", self.addresses[name]
+        config = self.directory / f"{name}.yaml"
+        address = self.addresses[name]
         settings = {
             "name": name, "listen": address, "advertise": address, "http": self.http[name],
             "etcd": {"endpoints": self.etcd.endpoints}, "keyring": str(self.directory / "keyring.json"),
@@ -178,7 +181,8 @@ class Daemons:
         command = [sys.executable, "-m", "curve_storage.cli.main", *arguments]
         environment = {**os.environ, "CURVE_CLIENT_CONFIG": str(self.directory / "client.yaml")}
         pid = os.posix_spawn(sys.executable, command, environment, file_actions=[(os.POSIX_SPAWN_DUP2, 2, 1)])
-        ended, peak = asyncio.create_task(asyncio.to_thread(os.waitpid, pid, 0)), 0
+        ended = asyncio.create_task(asyncio.to_thread(os.waitpid, pid, 0))
+        peak = 0
         # The peak that `wait4` reports would include the memory of this process.
         while not (await asyncio.wait([ended], timeout=0.2))[0]:
             peak = max(peak, _peak_kib(pid))
@@ -201,9 +205,12 @@ class Benchmark:
     @asynccontextmanager
     async def step(self, name: str) -> AsyncIterator[None]:
         """Report a step's duration, its CPU time, the longest lag of any MDS, and whether a lease was lost."""
-        daemons, stalls = self.daemons, self.daemons.directory / "stalls"
+        daemons = self.daemons
+        stalls = self.daemons.directory / "stalls"
         stalls.write_text("")
-        began, before, lost = time.monotonic(), daemons.cpu_seconds(), daemons.lost_leases()
+        began = time.monotonic()
+        before = daemons.cpu_seconds()
+        lost = daemons.lost_leases()
         yield
         self.report.figure(name, time.monotonic() - began, "s")
         spent = {key[0]: seconds - before.get(key, 0) for key, seconds in daemons.cpu_seconds().items()}
@@ -265,20 +272,24 @@ class Benchmark:
         self.report_memory()
 
     async def takeover(self) -> None:
-        daemons, former, loop = self.daemons, await self.leader(), asyncio.get_running_loop()
+        daemons = self.daemons
+        former = await self.leader()
+        loop = asyncio.get_running_loop()
         # In this process, the calls that measure would wait behind those of all simulated peers.
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             # The new process imports this module before the step begins.
             await loop.run_in_executor(pool, free_address)
             async with self.step("the leader is killed, until all sessions are renewed"):
-                addresses, pid = self.mds.addresses, daemons.processes[former].pid
+                addresses = self.mds.addresses
+                pid = daemons.processes[former].pid
                 takeover = await loop.run_in_executor(pool, _time_takeover, daemons.etcd, addresses, pid)
                 daemons.kill(former)
                 await self.sessions_are_renewed()
         self.report.figure("  a standby serves after the end of the lease", takeover, "s", at_most=5)
 
     async def restore(self) -> None:
-        daemons, file = self.daemons, self.daemons.directory / "backup"
+        daemons = self.daemons
+        file = self.daemons.directory / "backup"
         async with self.step("curve metadata backup"):
             memory = await daemons.curve("metadata", "backup", str(file))
         self.report.figure("  memory of the command", memory, "MiB")
@@ -329,7 +340,8 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
         daemons = Daemons(directory)
         stack.callback(daemons.kill)
         daemons.start_etcd()
-        benchmark, peers = Benchmark(cluster, daemons, report), TaskSet()
+        benchmark = Benchmark(cluster, daemons, report)
+        peers = TaskSet()
         clients = [daemons.client() for _ in range(_CONNECTIONS)]
         stack.push_async_callback(benchmark.etcd.close)
         for client in (benchmark.mds, *clients):

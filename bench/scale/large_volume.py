@@ -64,7 +64,8 @@ def measure(cluster: BenchmarkCluster, arguments: argparse.Namespace, mountpoint
 
 def run(arguments: argparse.Namespace, report: Report) -> None:
     require(f"mkfs.{arguments.filesystem}")
-    log, usual = progress(), PlaygroundLayout._mds
+    log = progress()
+    usual = PlaygroundLayout._mds
     with (
         patch.object(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | {"over_provisioning": 10_000}),
         workspace(arguments.directory, log) as directory,

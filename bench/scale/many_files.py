@@ -64,19 +64,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> None:
     """Add files to the empty quota directory `large`, and write their objects to the store's directory."""
-    checksums, inline = encode_checksums(_DATA), Slice(0, len(_DATA), data=_DATA)
+    checksums = encode_checksums(_DATA)
+    inline = Slice(0, len(_DATA), data=_DATA)
     for first in range(0, files, _FILES_PER_DIRECTORY):
-        partition, count = Partition(database, filesystem, 0), min(_FILES_PER_DIRECTORY, files - first)
+        partition = Partition(database, filesystem, 0)
+        count = min(_FILES_PER_DIRECTORY, files - first)
         top = get_by_name(partition, b"large").ino
         parent = directories.create_inode(partition, CreateInode(top, b"%d" % first, stat.S_IFDIR, 0, 0, 0, 1)).inode
         assert parent is not None
         inode = Inode(0, stat.S_IFREG | 0o644, 0, 0, 1, 1, 1, 1, len(_DATA), quota_dir=top)
-        inode.version, inode.last_slice_seq, inode.stored_bytes = 1, 1, len(_DATA)
+        inode.version = 1
+        inode.last_slice_seq = 1
+        inode.stored_bytes = len(_DATA)
         for number in range(first, first + count):
-            inode.ino, content = partition.allocate_ino(0), inline
+            inode.ino = partition.allocate_ino(0)
+            content = inline
             if not number % _FILES_PER_OBJECT:
                 stored = SliceObjects(1 + number // _FILES_PER_SESSION, number, checksums)
-                path, content = objects / stored.name(inode.ino, 0), Slice(0, len(_DATA), stored)
+                path = objects / stored.name(inode.ino, 0)
+                content = Slice(0, len(_DATA), stored)
                 if not number % _FILES_PER_SESSION:
                     path.parent.mkdir()
                 path.write_bytes(_DATA)
@@ -112,7 +118,9 @@ def _fill(playground: Playground, filesystem: int, files: int, objects: Path) ->
         terminate(filter(None, map(playground.identity, names)), timeout=60)
         # Let all replicas apply the worker's last command.
         time.sleep(2)
-    cache, applied, states = shared_cache(64 * MiB), {}, set()
+    cache = shared_cache(64 * MiB)
+    applied = {}
+    states = set()
     for path in playground.directory.glob(f"metaserver*/copysets/*/{DATABASE}"):
         with closing(KvStore(path, cache)) as database:
             if state := Partition(database, filesystem, 0).get(keys.STATE):
@@ -184,7 +192,8 @@ def _use_other_claim(layout: PlaygroundLayout, running: Path) -> float:
 
 
 def run(arguments: argparse.Namespace, report: Report) -> None:
-    log, files = progress(), arguments.files
+    log = progress()
+    files = arguments.files
     with (
         workspace(arguments.dir, log) as directory,
         benchmark_cluster(directory, log, disk_size=GiB, volumehost=False, sparse=True, metaservers=3) as cluster,
@@ -194,7 +203,8 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
         filesystem, objects = on_cluster(cluster.playground.layout(), create)
         with report.timed(f"generation of {files:,} files"):
             _fill(cluster.playground, filesystem, files, objects)
-        layout, running = cluster.playground.layout(), directory / "running"
+        layout = cluster.playground.layout()
+        running = directory / "running"
         steps: dict[str, Callable[[Cluster], Awaitable[None]]] = {
             "snapshot": partial(_snapshot, files=files, report=report),
             "orphan scan": partial(_scan, report=report),

@@ -68,7 +68,8 @@ def transfer(device: str, size: int, *, write: bool) -> bool:
 
 def run(arguments: argparse.Namespace, report: Report) -> None:
     require()
-    count, log = arguments.volumes, progress()
+    count = arguments.volumes
+    log = progress()
     with (
         workspace(arguments.dir, log) as directory,
         benchmark_cluster(directory, log, disk_size=(count * 5 // 4 + 4) * GiB, sparse=True) as cluster,

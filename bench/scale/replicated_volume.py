@@ -72,7 +72,8 @@ def _wait_for_changes(standby: BenchmarkCluster) -> float:
 def measure(
     primary: BenchmarkCluster, standby: BenchmarkCluster, arguments: argparse.Namespace, report: Report
 ) -> None:
-    chunks, interval = range(0, arguments.gib * GiB, CHUNK_SIZE), arguments.interval
+    chunks = range(0, arguments.gib * GiB, CHUNK_SIZE)
+    interval = arguments.interval
     primary.curve("volume", "create", _PATH, "--size", f"{arguments.gib}Gi")
     with report.timed(f"write one block to each of {len(chunks):,} chunks"):
         asyncio.run(_write(primary, chunks))
@@ -82,8 +83,10 @@ def measure(
         wait_for(standby, lambda status: status.last_point.snapshot)
     _wait_for_changes(standby)
 
-    changed, deliveries = dict[int, bytes](), list[float]()
-    began, cpu_before = time.monotonic(), primary.cpu_seconds()
+    changed = dict[int, bytes]()
+    deliveries = list[float]()
+    began = time.monotonic()
+    cpu_before = primary.cpu_seconds()
     for _ in range(arguments.points):
         changed |= asyncio.run(_write(primary, random.sample(chunks, min(len(chunks), _CHANGED_BLOCKS))))
         deliveries.append(_wait_for_changes(standby))

@@ -31,11 +31,14 @@ class Report:
         self, name: str, value: float, unit: str = "", *, at_most: float | None = None, at_least: float | None = None
     ) -> None:
         """Record a measurement. Its goal, if it has one, is in the same unit."""
-        goal, met = "", None
+        goal = ""
+        met = None
         if at_most is not None:
-            goal, met = f"at most {at_most:g} {unit}", value <= at_most
+            goal = f"at most {at_most:g} {unit}"
+            met = value <= at_most
         elif at_least is not None:
-            goal, met = f"at least {at_least:g} {unit}", value >= at_least
+            goal = f"at least {at_least:g} {unit}"
+            met = value >= at_least
         shown = f"{value:,}" if isinstance(value, int) else f"{value:,.3f}"
         self._add(Figure(name, value, unit, goal.strip(), met), shown)
 
@@ -46,7 +49,8 @@ class Report:
     @contextmanager
     def timed(self, name: str, *, at_most: float | None = None) -> Iterator[None]:
         """Record the seconds that a block takes, and the CPU time that the whole machine uses meanwhile."""
-        began, busy = monotonic(), machine_busy()
+        began = monotonic()
+        busy = machine_busy()
         yield
         self.figure(name, monotonic() - began, "s", at_most=at_most)
         self.figure(f"{name}: CPU time of the machine", machine_busy() - busy, "s")

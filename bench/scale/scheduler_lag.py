@@ -24,7 +24,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 async def run(arguments: argparse.Namespace, report: Report) -> None:
     # The MDS does this too when it starts.
     limit_pauses()
-    rng, cluster = random.Random(1), SimulatedPool()
+    rng = random.Random(1)
+    cluster = SimulatedPool()
     layout: Layout = [
         (f"zone-{number % arguments.zones}", rng.choice((50, 100, 200, 400))) for number in range(arguments.disks)
     ]

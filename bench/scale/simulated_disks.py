@@ -203,7 +203,9 @@ class SimulatedPool:
             replicas=[(key, self._report(disk, self.groups[key])) for key in keys],
             mark=disk.mark,
         )
-        disk.changed, disk.send_all, disk.mark = set(), reply.want_full, reply.mark
+        disk.changed = set()
+        disk.send_all = reply.want_full
+        disk.mark = reply.mark
         for order in reply.orders:
             self._execute(disk, order)
 
@@ -246,7 +248,8 @@ class SimulatedPool:
 
     def _finish_change(self, key: CopysetKey, group: Group, order: Order) -> None:
         group.voters = tuple(sorted({*group.voters, order.target} - {order.old}))
-        group.epoch, group.change = group.epoch + 1, None
+        group.epoch = group.epoch + 1
+        group.change = None
         if group.leader == order.old:
             group.leader, group.term = order.target, group.term + 1
         self.moved += group.size

@@ -21,7 +21,8 @@ _INTERVAL_SECONDS = 0.01
 async def record_stalls(path: Path) -> None:
     with path.open("a", buffering=1) as file:
         while True:
-            began, cpu = time.monotonic(), time.thread_time()
+            began = time.monotonic()
+            cpu = time.thread_time()
             await asyncio.sleep(_INTERVAL_SECONDS)
             if (lag := time.monotonic() - began - _INTERVAL_SECONDS) > _INTERVAL_SECONDS:
                 print(lag, min(lag, time.thread_time() - cpu), file=file)

@@ -20,8 +20,10 @@ from e2e.chaos.report import Report
 from e2e.chaos.run import Options, Run, passed, summary
 
 _INTERVAL = 13.0
-_NEW_MOUNTS, _NEW_NETWORK = 0x20000, 0x40000000
-_RECURSIVE, _PRIVATE = 0x4000, 0x40000
+_NEW_MOUNTS = 0x20000
+_NEW_NETWORK = 0x40000000
+_RECURSIVE = 0x4000
+_PRIVATE = 0x40000
 _PROGRAMS = ("fio", "ip", "nft", "tc", "nsenter", "unshare", "mkfs.ext4", "e2fsck")
 
 

@@ -61,7 +61,8 @@ class CopyChecker:
     async def repeat(self, stopping: asyncio.Event) -> None:
         """Perform rounds until `stopping` is set. A round that has begun is completed."""
         while not stopping.is_set():
-            began, name = time.time(), f"round-{self.rounds + 1}"
+            began = time.time()
+            name = f"round-{self.rounds + 1}"
             before = {volume: self._shadows[volume].acknowledged() for volume in _REPLICATED}
             await self._world.rotate_key(remove_unused=False)
             self._kept[name] = await self._back_up(name)
@@ -103,7 +104,9 @@ class CopyChecker:
         return points
 
     async def _check_volume_copies(self, name: str, point: PointInTime) -> None:
-        snapshot, clone, restored = f"{RAW}@{name}", f"/clone-{self.rounds}", f"/restored-{self.rounds}"
+        snapshot = f"{RAW}@{name}"
+        clone = f"/clone-{self.rounds}"
+        restored = f"/restored-{self.rounds}"
         instant = ["--instant"] if self.rounds % 2 else []
         await self._run("volume", "clone", snapshot, clone)
         await self._run("backup", "restore", snapshot, restored, *instant, done_if="already restored")
@@ -112,7 +115,9 @@ class CopyChecker:
             await self._delete("volume", "delete", path, "--force")
 
     async def _check_file_copies(self, name: str, points: dict[str, PointInTime]) -> None:
-        backup, clone, restored = f"{FILESYSTEM}/{DIRECTORY}@{name}", f"clone-{self.rounds}", f"restored-{self.rounds}"
+        backup = f"{FILESYSTEM}/{DIRECTORY}@{name}"
+        clone = f"clone-{self.rounds}"
+        restored = f"restored-{self.rounds}"
         await self._run("fs", "snapshot", "restore", FILESYSTEM, name, clone, done_if="exists")
         await self._run("backup", "restore", backup, f"{FILESYSTEM}/{restored}", done_if="already restored")
         for directory in (clone, restored):
@@ -130,7 +135,8 @@ class CopyChecker:
 
     async def _check_standby(self, since: float, acknowledged: dict[str, dict[int, int]]) -> None:
         """Wait for a point from after the time `since`, and check that it has the writes acknowledged by then."""
-        volume, clone = _REPLICATED[self.rounds % len(_REPLICATED)], f"/point-{self.rounds}"
+        volume = _REPLICATED[self.rounds % len(_REPLICATED)]
+        clone = f"/point-{self.rounds}"
 
         async def cloned() -> str | None:
             status = await self._standby_status()

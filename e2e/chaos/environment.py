@@ -314,7 +314,8 @@ class ChaosEnvironment:
     async def rotate_key(self, *, remove_unused: bool) -> None:
         """Add a new active key. With `remove_unused`, remove the older ones that the MDS reports as unused."""
         assert self.keys is not None
-        old, unused = keyring.load(self.keys), set[str]()
+        old = keyring.load(self.keys)
+        unused = set[str]()
         with contextlib.suppress(CurveError):
             uses = (await self.mds.admin.ListKeys(mds_pb2.Empty(), timeout=1.0)).keys
             # An MDS that has not read the latest keyring yet may still move volumes to an earlier key.

@@ -95,7 +95,9 @@ class FaultInjector:
                 await self._world.wait_until(domain.value, seconds, self._ready[domain])
 
     async def _apply(self, fault: Fault, outcome: Outcome) -> None:
-        world, target, action = self._world, fault.target, fault.kind.action
+        world = self._world
+        target = fault.target
+        action = fault.kind.action
         match action:
             case Action.KILL:
                 await self._kill((target,), fault, outcome)
@@ -191,7 +193,8 @@ class FaultInjector:
         The chunkserver must exit after a failed write or sync. After the restart it must recover from its WAL and the
         other replicas.
         """
-        world, name = self._world, fault.target
+        world = self._world
+        name = fault.target
         disk = world.disks[name]
         operation = {Action.DISK_EIO_WRITE: "write", Action.DISK_EIO_SYNC: "sync"}.get(fault.kind.action, "read")
         fraction = 1.0 if operation == "sync" else 0.1 + 0.9 * fault.strength

@@ -112,7 +112,8 @@ class Run:
         self.report.log(f"PROBLEM: {what}")
 
     async def _work(self) -> None:
-        say, options = self.report.log, self.options
+        say = self.report.log
+        options = self.options
         targets = ALL_TARGETS if options.all_features else ENCRYPTED_TARGETS if options.encrypted else TARGETS
         # The copies need the space that further extensions would take.
         extends = 1 if options.all_features else 10
@@ -252,7 +253,8 @@ class Run:
         self.report.log("healthy")
 
     async def _compare(self, work: Workloads) -> None:
-        say, result = self.report.log, self.result
+        say = self.report.log
+        result = self.result
         say("ending the loads")
         stopped = await asyncio.gather(*(asyncio.to_thread(load.stop, _LOAD_STOP_TIMEOUT) for load in work.loads))
         for load, done in zip(work.loads, stopped, strict=True):

@@ -61,7 +61,8 @@ class PointInTime:
     def check(self, span: Span, data: bytes, where: str) -> None:
         """Raise Corruption if a block that was read from a copy of the snapshot has illegal content."""
         for index, block in enumerate(span.blocks):
-            found, oldest = data[index * BLOCK_SIZE : (index + 1) * BLOCK_SIZE], self.oldest.get(block, 0)
+            found = data[index * BLOCK_SIZE : (index + 1) * BLOCK_SIZE]
+            oldest = self.oldest.get(block, 0)
             version = _HEAD.unpack_from(found)[2]
             if not oldest <= version <= self.newest or found != content(self.salt, block, version):
                 what = f"block {block} holds {_describe(found)}, not a version from {oldest} to {self.newest}"
@@ -104,7 +105,8 @@ class Shadow:
         with self._lock:
             large = self._take_unwritten()
             blocks = large or self._choose_blocks()
-            start, length = blocks.start, len(blocks)
+            start = blocks.start
+            length = len(blocks)
             self._busy.update(blocks)
             if not large and self._rng.random() < 0.25:
                 return Span(start, length, None)
@@ -130,7 +132,8 @@ class Shadow:
             if first == self._unwritten.start and self._filled and self._rng.random() < 0.5:
                 # A lagging replica may still need the latest large writes, so overwriting them is a special case.
                 recent = min(count, 4 * LARGE_BLOCKS)
-                first, count = first + count - recent, recent
+                first = first + count - recent
+                count = recent
             length = min(self._rng.choice((1, 1, 1, 1, 2, 4, 16)), count)
             start = first + self._rng.randrange(count - length + 1)
             if self._busy.isdisjoint(blocks := range(start, start + length)):

@@ -26,13 +26,17 @@ from e2e.chaos.load_generators import (
 from e2e.chaos.shadow import Shadow
 from e2e.testcluster.command import run
 
-RAW, FILES, NBD, NBD_FIO = "/raw", "/files", "/nbd", "/nbd-fio"
+RAW = "/raw"
+FILES = "/files"
+NBD = "/nbd"
+NBD_FIO = "/nbd-fio"
 VOLUMES = (RAW, FILES, NBD, NBD_FIO)
 RESILIENT = (RAW, FILES, NBD)
 """Volumes whose data process may be killed. fio's NBD client is excluded because it does not reconnect."""
 DIRECTORY = "data"
 """The quota directory of the shared file system that the loads use."""
-_LARGE_FILE, _SMALL_FILES = "large-file", "small-files"
+_LARGE_FILE = "large-file"
+_SMALL_FILES = "small-files"
 SHARED_TARGETS: dict[str, Opener] = {_LARGE_FILE: DirectFile, _SMALL_FILES: FilePerBlock}
 """The entries of that directory, and how each is accessed."""
 

@@ -31,7 +31,9 @@ class Load:
     """Transactions of `rows` rows, which each connection starts at most every `interval` seconds."""
 
     def __init__(self, database: Database, rows: int = 2, interval: float = 0.2) -> None:
-        self._database, self._rows, self._interval = database, rows, interval
+        self._database = database
+        self._rows = rows
+        self._interval = interval
         self._first = time.time_ns() // 1000
         self._output: Path | None = None
         self._commits: list[Commit] = []
@@ -42,7 +44,8 @@ class Load:
 
         With `until_deleted`, the block deletes the database, so no commit is expected afterwards.
         """
-        database, box = self._database, self._database.box
+        database = self._database
+        box = self._database.box
         program = ["python3", "-c", Path(writer.__file__).read_text(), str(self._first), str(self._interval)]
         program += [database.insert(self._rows), *database.client_command(database.write_service)]
         command = box.command("kubectl", "exec", "--stdin", database.client_pod(node), "--", *program)
@@ -58,7 +61,8 @@ class Load:
                         process.communicate(timeout=60)
                 finally:
                     process.kill()
-            self._commits, self._output = self.commits(), None
+            self._commits = self.commits()
+            self._output = None
 
     def commits(self) -> list[Commit]:
         if self._output is None:

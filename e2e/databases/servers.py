@@ -26,7 +26,8 @@ class Database(ABC):
     user_option: str
 
     def __init__(self, box: KubeCluster, name: str) -> None:
-        self.box, self.name = box, name
+        self.box = box
+        self.name = name
         self.write_service = name
         self.password = {"name": name, "key": "app-password"}
 
@@ -106,7 +107,8 @@ class MySql(Database):
     def __init__(self, box: KubeCluster, name: str) -> None:
         super().__init__(box, name)
         self.write_service = f"{name}-source"
-        self.source, self.replica = f"{name}-source-0", f"{name}-replica-0"
+        self.source = f"{name}-source-0"
+        self.replica = f"{name}-replica-0"
 
     def client_command(self, service: str) -> list[str]:
         # No certificate names the address of a Service.

@@ -31,7 +31,8 @@ def main() -> None:
     def commit_until_failure(client: subprocess.Popen[bytes]) -> None:
         assert client.stdin and client.stdout
         while not stopped.is_set():
-            number, started = next(numbers), time.time()
+            number = next(numbers)
+            started = time.time()
             client.stdin.write(f"{statement.format(number=number)};\nSELECT {number};\n".encode())
             readable, _, _ = select.select([client.stdout], [], [], TIMEOUT_SECONDS)
             if not readable or client.stdout.readline() != b"%d\n" % number:

@@ -70,7 +70,8 @@ def prepare(box: KubeCluster) -> None:
     targets = [target for target in dockerfile.TARGETS if target.reference == catalog.WORKLOAD]
     with image_cache_lock(box.paths), tempfile.TemporaryDirectory() as directory:
         (workload,) = dockerfile.archives(box.paths, Progress(), targets)
-        archive, shell = Path(directory) / "image.tar", Path(directory) / "sh"
+        archive = Path(directory) / "image.tar"
+        shell = Path(directory) / "sh"
         # The scripts of the tests use `let`, which BusyBox has and Debian's /bin/sh lacks.
         shell.write_text('#!/bin/bash\nexec -a sh /bin/bash "$@"\n')
         layer = oci.layer({"agnhost": box.paths.bin / AGNHOST.name, "usr/bin/sh": shell})

@@ -59,7 +59,8 @@ def _renew_nodes(site: LifecycleInstallation) -> None:
     """Give each node a valid certificate that is due for renewal, and wait until the node renews it."""
     authority = parse_authority(site.kube_cluster.get("secret", AUTHORITIES[0], "-n", NAMESPACE))
     assert authority is not None
-    long_ago, due = datetime.now(UTC) - tls.LEAF_LIFETIME / 2, {}
+    long_ago = datetime.now(UTC) - tls.LEAF_LIFETIME / 2
+    due = {}
     for node in site.kube_cluster.nodes():
         pair = tls.issue(authority, node.name, [Caller(CallerRole.NODE, node.name).uri], long_ago)
         directory = node.data / "curve/certificate"

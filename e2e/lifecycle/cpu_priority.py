@@ -75,7 +75,8 @@ def _raise_weights(top: Path) -> None:
 @contextmanager
 def prioritize_io_path() -> Iterator[None]:
     """Give priority to current and newly started I/O path processes. It is not taken away again afterwards."""
-    top, over = cgroups.cpu_directory(), threading.Event()
+    top = cgroups.cpu_directory()
+    over = threading.Event()
     if cgroups.is_v2():
         prioritize = _raise_weights
     else:

@@ -115,7 +115,8 @@ def _await_image(site: LifecycleInstallation, reference: str, *components: str) 
 
 def upgrade_driver(site: LifecycleInstallation) -> None:
     """Upgrade the operator and the CSI drivers, while the storage daemons keep their image."""
-    values, reference = site.installation.values, _next_release(site)
+    values = site.installation.values
+    reference = _next_release(site)
     values["cluster"]["spec"].setdefault("image", "{registry}/{repository}:{tag}".format(**values["image"]))
     site.change({"image": split_image_reference(reference)})
     _await_image(site, reference, "node", "volumehost")
@@ -202,14 +203,16 @@ def back_up(site: LifecycleInstallation) -> None:
     """Add a backup target, wait until newer metadata backups have replaced the first one, and remove the target."""
     directory = site.kube_cluster.paths.cluster_dir / "s3" / BUCKET / "backups/metadata-backups"
     _set_backup_target(site, intervalSeconds=10, keep=2)
-    before, first = site.status()["lastBackup"], min(directory.glob("*.0"))
+    before = site.status()["lastBackup"]
+    first = min(directory.glob("*.0"))
     site.wait("newer backups", lambda: site.status()["lastBackup"] != before and not first.exists())
     _remove_backup_target(site)
 
 
 def restore(site: LifecycleInstallation) -> None:
     """Back up the metadata to stdout, destroy etcd, and restore the metadata from stdin."""
-    box, file = site.kube_cluster, site.kube_cluster.paths.cluster_dir / "metadata.backup"
+    box = site.kube_cluster
+    file = site.kube_cluster.paths.cluster_dir / "metadata.backup"
 
     def through(redirection: str, *arguments: str) -> None:
         command = box.command("kubectl", *site.curve_command("metadata", *arguments))
@@ -236,7 +239,8 @@ def restore_from_target(site: LifecycleInstallation) -> None:
 
 def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) -> None:
     """Create a volume that is not in the backup, destroy all etcd data, and check that a restore recovers it."""
-    box, work = site.kube_cluster, Workload(site.kube_cluster)
+    box = site.kube_cluster
+    work = Workload(site.kube_cluster)
     script = "date > /data/mark; sync -f /data; while sleep 1; do date >> /data/mark; sync -f /data; done"
     box.apply(claim("late"), pod("late", "late", script))
     site.wait("a volume after the backup", lambda: work.run("late", "cat", "/data/mark"))

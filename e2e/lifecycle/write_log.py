@@ -47,7 +47,8 @@ def parse(texts: Iterable[str]) -> list[LogEntry]:
 
 def losses(notes: Sequence[LogEntry]) -> list[str]:
     """Return a message for each error that the writer logged and each acknowledged write that was later missing."""
-    found, acknowledged = [], 0
+    found = []
+    acknowledged = 0
     for note in notes:
         if note.word == "failed":
             found.append(f"after record {acknowledged}: {note.text}")
@@ -70,7 +71,8 @@ def waits(notes: Sequence[LogEntry], *, rounds: bool = False) -> list[Wait]:
             if started and before is not None:
                 found.append(Wait(before.at, note.at, moved=before.word == "ended"))
             found.append(Wait(note.at - (note.seconds if rounds else float(note.text)), note.at))
-            before, started = note, False
+            before = note
+            started = False
         elif note.word == "ended" and not started:
             before = note
     return found

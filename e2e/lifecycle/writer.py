@@ -40,7 +40,8 @@ class Stopwatch:
 
     def step(self) -> None:
         """End the current step and start the next, with no gap between them."""
-        before, self._last = self._last, time.monotonic()
+        before = self._last
+        self._last = time.monotonic()
         self.longest = max(self.longest, self._last - before)
 
 
@@ -50,7 +51,8 @@ class Blocks:
     pause = 0.2
 
     def __init__(self, directory: Path, name: str, block: int = 0) -> None:
-        self._name, self._offset = f"{name}{block}", block * BLOCK
+        self._name = f"{name}{block}"
+        self._offset = block * BLOCK
         self._file = os.open(directory / name, os.O_RDWR | os.O_CREAT | os.O_DIRECT)
         os.posix_fallocate(self._file, 0, SLOTS * STRIDE)
         os.fsync(self._file)

@@ -78,7 +78,8 @@ def main() -> None:
     given = parser.parse_args()
     if given.disk < DEFAULT_DISK_GIB:
         parser.error(f"--disk must be at least {DEFAULT_DISK_GIB}")
-    action, disk = given.action, given.disk * GiB
+    action = given.action
+    disk = given.disk * GiB
     progress = Progress()
     box = KubeCluster(progress=progress)
     try:

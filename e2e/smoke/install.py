@@ -117,7 +117,8 @@ class Installation:
 
     def open_dashboard(self) -> str:
         """Wait until the dashboard is ready, and return a read-only sign-in link. The Helm values must enable it."""
-        box, name = self._box, dashboard_name(CLUSTER)
+        box = self._box
+        name = dashboard_name(CLUSTER)
         box.wait(
             "dashboard ready",
             lambda: box.get("deployment", name, "-n", NAMESPACE)["status"].get("readyReplicas"),

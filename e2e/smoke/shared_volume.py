@@ -58,7 +58,8 @@ def remove(box: KubeCluster) -> None:
 
 def run(box: KubeCluster, progress: Progress) -> Result:
     """Run the test and leave the pods running. Raise AssertionError if a pod cannot verify every pod's file."""
-    work, nodes = Workload(box), sorted(node.name for node in box.nodes())
+    work = Workload(box)
+    nodes = sorted(node.name for node in box.nodes())
     remove(box)
     started = time.monotonic()
     box.apply(claim(NAME, mode="ReadWriteMany", storage_class=FILES_CLASS), deployment(len(nodes)))

@@ -85,7 +85,8 @@ def pod(
 
 def stateful_set(name: str, *claims: dict[str, Any]) -> dict[str, Any]:
     """Return a StatefulSet with one idle pod, which mounts a PVC like each of `claims` at /NAME."""
-    names, labels = [each["metadata"]["name"] for each in claims], {"app": name}
+    names = [each["metadata"]["name"] for each in claims]
+    labels = {"app": name}
     spec = pod(name, "", "exec sleep infinity", restart="Always")["spec"] | {"volumes": []}
     spec["containers"][0]["volumeMounts"] = [{"name": each, "mountPath": f"/{each}"} for each in names]
     templates = [{"metadata": {"name": each["metadata"]["name"]}, "spec": each["spec"]} for each in claims]

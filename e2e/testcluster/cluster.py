@@ -154,7 +154,8 @@ class KubeCluster:
 
     def get(self, *arguments: Argument) -> Any:
         """Return the parsed result of `kubectl get`, or raise CommandFailed. The items of a list may lack `kind`."""
-        state, path = self._file.load(), api_reader.path_for([str(each) for each in arguments])
+        state = self._file.load()
+        path = api_reader.path_for([str(each) for each in arguments])
         if state and state.api_port and path:
             return api_reader.read(state.api_port, state.places.cluster_dir / "credentials", path)
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
@@ -226,7 +227,8 @@ class KubeCluster:
         Pods reach it at `network.CONTROL_PLANE`. It is stopped with the cluster.
         """
         if all(process["name"] != name for process in self.processes()):
-            log, inside = self.paths.logs / f"{name}.log", network.control_plane_namespace()
+            log = self.paths.logs / f"{name}.log"
+            inside = network.control_plane_namespace()
             spec = ProcessSpec(name, [*map(str, command)], str(log), control_plane.CGROUP, str(inside))
             SupervisorClient(self._configured_paths.control).start(spec)
 
@@ -290,7 +292,8 @@ class KubeCluster:
 
     def _images(self, product: bool, compiled: bool) -> tuple[list[Archive], Path]:
         """Provide all programs and images, and return the archives and the containerd image store that has them."""
-        places, progress = self._configured_paths, self._progress
+        places = self._configured_paths
+        progress = self._progress
         targets = [target for target in dockerfile.TARGETS if product or target.reference != catalog.PRODUCT]
         archives: list[Archive] = []
 

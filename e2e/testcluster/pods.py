@@ -16,7 +16,8 @@ def milestones(pods: Iterable[Pod]) -> set[str]:
     """
     found = set()
     for pod in pods:
-        metadata, status = pod["metadata"], pod.get("status", {})
+        metadata = pod["metadata"]
+        status = pod.get("status", {})
         name = f"{metadata['namespace']}/{metadata.get('generateName', metadata['name'])}@{pod['spec'].get('nodeName')}"
         found |= {f"{name} {each['type']}" for each in status.get("conditions", []) if each["status"] == "True"}
         for container in _containers(pod):

@@ -47,7 +47,8 @@ class Step:
 
     def status(self, now: float) -> str:
         """Return the estimate of the remaining time and the detail, as far as they are known."""
-        elapsed, fraction = now - self.began, self.fraction(now) or 0.0
+        elapsed = now - self.began
+        fraction = self.fraction(now) or 0.0
         if self.total and fraction >= MIN_FRACTION_TO_EXTRAPOLATE:
             left = elapsed / fraction - elapsed
         else:

@@ -22,7 +22,8 @@ from e2e.tests.local_pool import LocalPool
 def box() -> Iterator[KubeCluster]:
     """Provide the running test cluster, with images built from this checkout."""
     found = KubeCluster()
-    was_running, was_there = found.running(), found.exists()
+    was_running = found.running()
+    was_there = found.exists()
     try:
         found.up(extra_space=REQUIRED_DISK_SPACE)
     except BaseException:
@@ -64,7 +65,8 @@ def local_pool(box: KubeCluster, installation: Installation) -> Iterator[LocalPo
 @pytest.fixture(scope="class")
 def cloudnative_pg(box: KubeCluster, installation: Installation) -> Iterator[None]:
     """Build CloudNativePG from its source, and install it with the manifest of its release."""
-    program, builder = gobuild.CLOUDNATIVE_PG, gobuild.GoBuilder(box.paths, Progress())
+    program = gobuild.CLOUDNATIVE_PG
+    builder = gobuild.GoBuilder(box.paths, Progress())
     builder.ensure([program])
     version = gobuild.version_of(program).removeprefix("v")
     paths = ("manager", f"operator/manager_{oci.ARCHITECTURES[platform.machine()]}")

@@ -12,7 +12,8 @@ from e2e.smoke import faults
 from e2e.smoke.install import HEALTHY_TIMEOUT, NAMESPACE, Installation
 from e2e.testcluster.cluster import KubeCluster
 
-POOL, LOCAL_CLASS = "local", "curve-local"
+POOL = "local"
+LOCAL_CLASS = "curve-local"
 _DISK = {"path": "/var/lib/curve/local", "size": "4Gi", "pool": POOL}
 
 
@@ -24,12 +25,14 @@ class LocalPool:
     """
 
     def __init__(self, box: KubeCluster, installation: Installation) -> None:
-        self._box, self._installation = box, installation
+        self._box = box
+        self._installation = installation
         self.chunkservers_before = self.chunkserver_containers()
 
     def add(self) -> None:
         """Add the local pool with a Helm upgrade, and wait until every node's free space is published."""
-        box, installation = self._box, self._installation
+        box = self._box
+        installation = self._installation
         storage = installation.values["cluster"]["spec"]["storage"]
         storage["pools"] = [{"name": "default"}, {"name": POOL, "local": True}]
         for node in storage["nodes"]:
@@ -41,7 +44,8 @@ class LocalPool:
 
     def remove(self) -> None:
         """Delete the pool, which must have no PVCs or snapshots, and erase its directories. Safe to repeat."""
-        box, installation = self._box, self._installation
+        box = self._box
+        installation = self._installation
         storage = installation.values["cluster"]["spec"]["storage"]
         if storage.pop("pools", None) is None:
             return

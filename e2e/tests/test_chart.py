@@ -17,7 +17,8 @@ def test_helm_test_uses_both_drivers(box: KubeCluster, installation: Installatio
 
 
 def test_upgrade_applies_the_crds_and_can_be_rolled_back(box: KubeCluster, installation: Installation) -> None:
-    definition, path = "crd/curvesnapshotschedules.operator.curve.io", "/spec/names/categories"
+    definition = "crd/curvesnapshotschedules.operator.curve.io"
+    path = "/spec/names/categories"
     box.kubectl("patch", definition, "--type=json", f'--patch=[{{"op": "remove", "path": "{path}"}}]')
     installation.release()
     assert box.get(definition)["spec"]["names"]["categories"] == ["storage"]

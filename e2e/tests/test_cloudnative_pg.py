@@ -27,7 +27,8 @@ def test_recovered_cluster_has_every_commit_acknowledged_before_the_backup(box: 
 
     guides.follow("databases", "Create a CloudNativePG cluster", replace=adapted)
     database = Postgres(box, "orders")
-    database.write_service, database.password = "orders-rw", {"name": "orders-app", "key": "password"}
+    database.write_service = "orders-rw"
+    database.password = {"name": "orders-app", "key": "password"}
     database.create_ledger()
     with Load(database).running() as load:
         load.await_service(time.time(), count=100)

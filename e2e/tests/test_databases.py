@@ -133,7 +133,8 @@ class TestMySql:
         assert "### INSERT INTO `app`.`ledger`\n### SET\n###   @1=4711" in printed
 
     def test_rows_per_second_and_lag_are_measured_and_exported(self, box: KubeCluster, mysql: MySql) -> None:
-        rows, written = 1000, 'mysql_global_status_handlers_total{handler="write"}'
+        rows = 1000
+        written = 'mysql_global_status_handlers_total{handler="write"}'
         probe = r"""
             SELECT timestampdiff(MICROSECOND, written, sysdate(6)) AS age FROM ledger ORDER BY number DESC LIMIT 1\G
             SHOW SLAVE STATUS\G DO sleep(0.25);
@@ -161,7 +162,8 @@ class TestMySql:
         assert sample(metrics, "mysql_heartbeat_stored_timestamp_seconds") > load.commits()[0].started
 
     def test_large_transaction_is_replicated_whole_or_not_at_all(self, box: KubeCluster, mysql: MySql) -> None:
-        size, rows = 64 * MiB, 16_384
+        size = 64 * MiB
+        rows = 16_384
         insert = f"INSERT INTO bulk SELECT repeat(md5(seq), {size // rows // 32}) FROM seq_1_to_{rows}"
         count = "SELECT count(*) FROM bulk"
         mysql.sql(mysql.source, f"CREATE TABLE bulk (payload TEXT); {insert}")
@@ -278,7 +280,8 @@ class TestPostgres:
         assert sum(shares) == 100 and max(shares) <= 75
 
     def test_switchover_loses_nothing_and_runs_the_hook(self, postgres: Patroni, guides: Guides) -> None:
-        former, candidate = postgres.primary(), postgres.standbys()[0]
+        former = postgres.primary()
+        candidate = postgres.standbys()[0]
         with Load(postgres).running() as load:
             switch_over(postgres, guides, candidate)
         postgres.await_quorum()
@@ -350,7 +353,8 @@ def cut_power_under_load(
     postgres.await_quorum()
     box.wait("Curve healthy", installation.healthy, 180)
 
-    mysql_load, postgres_load = Load(mysql, interval=0.1), Load(postgres, interval=0.1)
+    mysql_load = Load(mysql, interval=0.1)
+    postgres_load = Load(postgres, interval=0.1)
     try:
         with mysql_load.running(survivor), postgres_load.running(survivor):
             postgres_load.await_service(time.time(), count=200)

@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(2400)]
 
 
 def run_in(stage: str, script: str) -> str:
-    places, progress = ClusterPaths.default(), Progress()
+    places = ClusterPaths.default()
+    progress = Progress()
     packages.ensure(progress, packages.FOR_CLUSTER)
     with image_cache_lock(places):
         return dockerfile.run_in_stage(places, progress, stage, script)

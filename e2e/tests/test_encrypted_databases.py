@@ -21,7 +21,8 @@ from tests.support.guides import Guides
 
 # The limit includes the start of the test cluster and the builds of its images, if this file runs alone.
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(5400)]
-CLASS, SECRET = "curve-block-encrypted", "curve-keys"
+CLASS = "curve-block-encrypted"
+SECRET = "curve-keys"
 
 
 def curve(box: KubeCluster, *arguments: str) -> Any:
@@ -38,7 +39,8 @@ def await_rollout(box: KubeCluster, installation: Installation, *, with_keys: bo
 
     def is_done(component: str) -> bool:
         found = box.get("statefulset", f"{CLUSTER}-{component}", "-n", NAMESPACE)
-        spec, status = found["spec"], found["status"]
+        spec = found["spec"]
+        status = found["status"]
         return (
             (SECRET in json.dumps(spec["template"]["spec"]["volumes"])) == with_keys
             and status.get("observedGeneration") == found["metadata"]["generation"]
@@ -55,7 +57,8 @@ def guides(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iter
 
     The Secret stays for the next run, because the MDS would refuse a new keyring as outdated.
     """
-    found, cluster = Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path), installation.values["cluster"]
+    found = Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path)
+    cluster = installation.values["cluster"]
     encrypted = storage_class(CLASS, "xfs")
     encrypted["parameters"]["encrypted"] = "true"
     if not box.kubectl("get", "secret", SECRET, "-n", NAMESPACE, "--ignore-not-found").strip():

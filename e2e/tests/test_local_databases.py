@@ -61,7 +61,8 @@ def hung_local_volumes(box: KubeCluster, node: str) -> Iterator[None]:
 
 def test_postgresql_accepts_writes_within_a_minute_after_its_volume_hangs(box: KubeCluster, guides: Guides) -> None:
     with installed_postgres(box, guides, VALUES) as postgres:
-        former, standbys = postgres.primary(), postgres.standbys()
+        former = postgres.primary()
+        standbys = postgres.standbys()
         with Load(postgres).running() as load:
             url = f"http://{postgres.address(former)}:8009/statements"
             fetch = ("python3", "-c", f"import urllib.request; print(urllib.request.urlopen('{url}').read())")

@@ -96,7 +96,8 @@ def test_each_class_writes_only_to_its_own_disks_and_local_data_stays_on_its_nod
         box.wait("chunks written", lambda: sum(len(chunk_files(path) - before[path]) for path in before) >= expected)
         return sent_bytes(box, node) - sent_before
 
-    local, replicated = write("scratch", 1), write("replicated", 3)
+    local = write("scratch", 1)
+    replicated = write("replicated", 3)
     print(f"MiB that left the node for {size >> 20} MiB: {local >> 20} if local, {replicated >> 20} if replicated")
     assert local < 0.1 * size and replicated > 0.9 * size
     for path, pool in disks.items():
@@ -148,7 +149,8 @@ class Orders(Postgres):
 
     def await_everywhere(self, *numbers: int) -> None:
         """Wait until three instances have these rows."""
-        names, expected = self.await_instances(), set(map(str, numbers))
+        names = self.await_instances()
+        expected = set(map(str, numbers))
         self.box.wait(
             "every instance has the commits",
             lambda: all(expected <= set(self.sql(name, "TABLE marks").split()) for name in names),
@@ -199,7 +201,8 @@ class TestCloudNativePg:
         self, box: KubeCluster, local_pool: LocalPool, orders: Orders
     ) -> None:
         """The growth is compared, because the log of XFS alone is as large as a new database."""
-        nodes, work = orders.await_instances(), Workload(box)
+        nodes = orders.await_instances()
+        work = Workload(box)
         assert len(set(nodes.values())) == 3
         assert all(pool_of(box, name) == local_pool_name(POOL, node) for name, node in nodes.items())
 
@@ -226,7 +229,8 @@ class TestCloudNativePg:
     def test_drain_unmounts_the_volume_and_the_instance_returns_to_it(
         self, box: KubeCluster, installation: Installation, orders: Orders
     ) -> None:
-        nodes, before = orders.await_instances(), orders.commit()
+        nodes = orders.await_instances()
+        before = orders.commit()
         node = nodes[max(nodes.keys() - {orders.primary()})]
         assert box.get("node", node)["status"].get("volumesInUse")
         with drained(box, node):
@@ -238,9 +242,11 @@ class TestCloudNativePg:
     def test_lost_disk_blocks_no_drain_and_is_replaced_once_it_is_abandoned(
         self, box: KubeCluster, installation: Installation, local_pool: LocalPool, orders: Orders, guides: Guides
     ) -> None:
-        nodes, before = orders.await_instances(), orders.commit()
+        nodes = orders.await_instances()
+        before = orders.commit()
         lost, other = sorted(nodes.keys() - {orders.primary()})
-        pool, work = pool_of(box, lost), Workload(box)
+        pool = pool_of(box, lost)
+        work = Workload(box)
 
         def is_only_problem() -> bool:
             status = local_pool.query("status")

@@ -25,7 +25,8 @@ from tests.support.kubectl_plugin import Plugin
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 EXAMPLE = "examples/migration/statefulset.yaml"
-OLD_CLASS, SMALL_SECTORS = "node-directories", "migration-512"
+OLD_CLASS = "node-directories"
+SMALL_SECTORS = "migration-512"
 FILL = """
 cd /data
 mkdir -p private/deep empty
@@ -233,7 +234,8 @@ def test_raw_device_moves_only_to_a_class_with_its_sector_size(shop: Namespace, 
     shop.apply({**original, "metadata": {"name": SMALL_SECTORS}, "parameters": parameters})
     shop.add(claim("data", block=True))
     write = "for at in 0 1021; do dd if=/dev/urandom of=/dev/data bs=1M seek=$at count=3 conv=fsync; done"
-    before, old = run_once(shop, f"{write}; cksum /dev/data", block=True), volume_of(shop)
+    before = run_once(shop, f"{write}; cksum /dev/data", block=True)
+    old = volume_of(shop)
     assert "sectors of 4096 bytes" in plugin.error("migrate", "pvc/data", "--to-class", SMALL_SECTORS, status=5)
     plugin.run("migrate", "pvc/data", "--back-to", old)
 

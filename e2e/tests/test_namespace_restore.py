@@ -75,7 +75,8 @@ def test_deleted_namespace_returns_with_one_command_and_one_helm_install_for_eac
 
     loads = Load(mysql), Load(postgres)
     with loads[0].running(until_deleted=True), loads[1].running(until_deleted=True):
-        files, started = int(shop.kubectl("logs", "writer", "--tail=1")), time.time()
+        files = int(shop.kubectl("logs", "writer", "--tail=1"))
+        started = time.time()
         back_up(shop, guides)
         for load in loads:
             load.await_service(time.time())

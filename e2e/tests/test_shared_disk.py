@@ -106,7 +106,8 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     guides.follow("share-a-block-volume", "Switch over", replace={"shared-pg-1": third})
     assert await_writer_after(second) == third
     assert sql(third, "insert into ledger values (0)") == ""
-    query, expected = "select count(*), min(id) from ledger", f"{COMMITS + 1}|0"
+    query = "select count(*), min(id) from ledger"
+    expected = f"{COMMITS + 1}|0"
     assert sql(third, query) == expected
     # The former writers can get the last row only through the write Service.
     box.wait("readers up to date", lambda: sql(first, query) == sql(second, query) == expected, 240, every=2)

@@ -80,7 +80,8 @@ def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: KubeClust
 def test_shared_volume_io_continues_while_curve_pods_are_deleted(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
-    names, nodes = ("left", "right"), [node.name for node in box.nodes()]
+    names = ("left", "right")
+    nodes = [node.name for node in box.nodes()]
     box.apply(shared_claim("load"))
     for name, other, node in zip(names, reversed(names), nodes, strict=False):
         made = pod(name, "load", "", node=node)
@@ -143,7 +144,8 @@ def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) 
         return bool(max(usage["hidden_bytes"] + usage["pending_bytes"], free - usage["store"]["free"]) < 16 << 20)
 
     box.wait("the worker has reported the store's capacity", lambda: status()["space"]["capacityBytes"], 120, every=2)
-    name, free = "rewritten", curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
+    name = "rewritten"
+    free = curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
     # The chart's file system retains garbage for ten minutes, so use another one in the same store.
     box.kubectl(*CURVE, "fs", "create", name, "--store", status()["store"], "--keep", "10")
     try:

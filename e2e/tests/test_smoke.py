@@ -150,7 +150,8 @@ def test_zone_label_added_to_node_becomes_usable_in_volume_topology(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     """The nodes start without zone labels, which is the case that all other tests cover."""
-    node, label = box.nodes()[1].name, "topology.kubernetes.io/zone"
+    node = box.nodes()[1].name
+    label = "topology.kubernetes.io/zone"
     allowed = [{"matchLabelExpressions": [{"key": label, "values": ["attic"]}]}]
     zoned = late_binding_class("zoned", {"accessibility": "zone"}, allowedTopologies=allowed)
 

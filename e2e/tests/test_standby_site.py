@@ -105,7 +105,8 @@ def remove_standby(box: KubeCluster) -> None:
 @pytest.fixture
 def node(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iterator[str]:
     """Install the second cluster as docs/how-to/multiple-clusters.md describes, and provide the name of its node."""
-    second, name = Namespace(B.curve), box.nodes()[-1].name
+    second = Namespace(B.curve)
+    name = box.nodes()[-1].name
     labels = {"pod-security.kubernetes.io/enforce": "privileged"}
     box.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": B.curve, "labels": labels}})
     installation.values.setdefault("operator", {})["watchNamespaces"] = [B.curve]
@@ -172,7 +173,8 @@ def await_refusal(namespace: Namespace) -> None:
 
 
 def await_point(standby: Site) -> None:
-    curve, now = Namespace(standby.curve), time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    curve = Namespace(standby.curve)
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     curve.wait("new point", lambda: curve.get("curvereplication", NAME)["status"].get("lastSyncTime", "") > now, 300, 3)
 
 

@@ -166,7 +166,8 @@ class TestUp:
 
         thresholds = ask("configz")["kubeletconfig"]["evictionHard"]
         assert (thresholds["nodefs.available"], thresholds["imagefs.available"]) == ("10%", "15%")
-        node, size = ask("stats/summary")["node"], shutil.disk_usage(DATA / NODES[0]).total
+        node = ask("stats/summary")["node"]
+        size = shutil.disk_usage(DATA / NODES[0]).total
         assert node["fs"]["capacityBytes"] == node["runtime"]["imageFs"]["capacityBytes"] == size
         assert (DATA / NODES[0]).is_mount()
 
@@ -225,7 +226,8 @@ class TestUp:
             links = [json.loads(run(["ip", "-n", where, "-j", "link", "show", name])) for where, name in interfaces]
             return [link["address"] for (link,) in links]
 
-        earlier, boot = mac_addresses(), boot_id(NODES[1])
+        earlier = mac_addresses()
+        boot = boot_id(NODES[1])
         box("node", "stop", "2")
         box("node", "start", "2")
         assert mac_addresses() == earlier

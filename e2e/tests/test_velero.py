@@ -70,7 +70,8 @@ def test_block_and_shared_claims_return_after_their_namespace_was_deleted(box: K
         listed = box.kubectl("exec", "-n", NAMESPACE, "deploy/curve-csi-controller", "-c", "driver", "--", *command)
         return [each["state"] for each in json.loads(listed) if each["state"] != "deleting"]
 
-    shop, names = Namespace("shop"), ("data", "uploads")
+    shop = Namespace("shop")
+    names = ("data", "uploads")
     shop.create()
     shop.add(claim("data"), claim("uploads", mode="ReadWriteMany", storage_class=FILES_CLASS))
     shop.add(*(pod(name, name, "sleep infinity") for name in names))

@@ -30,7 +30,10 @@ from curve_storage.cli import main as command_line
 from curve_storage.playground import Playground, layout
 
 BASE = Path("/data")
-PLAYGROUND, MOUNT, ONE, OTHER = BASE / "playground", BASE / "mount", BASE / "one", BASE / "other"
+PLAYGROUND = BASE / "playground"
+MOUNT = BASE / "mount"
+ONE = BASE / "one"
+OTHER = BASE / "other"
 KERNEL = tuple(int(number) for number in re.findall(r"\d+", os.uname().release)[:2])
 RESENDS_REQUESTS = KERNEL >= (6, 9)
 MKFS = "mkfs.ext4 -q -m 0 -E lazy_itable_init=1,lazy_journal_init=1,nodiscard"
@@ -50,7 +53,8 @@ def curve(words: str, *, succeeds: bool = True) -> str:
     if not (pid := os.fork()):
         os.dup2(writing, 1)
         os.dup2(writing, 2)
-        sys.argv, failed = ["curve", *words.split()], False
+        sys.argv = ["curve", *words.split()]
+        failed = False
         try:
             command_line.main()
         except BaseException as error:
@@ -156,7 +160,8 @@ def grow() -> None:
 
 def upgrade() -> None:
     """An upgrade under load causes no error."""
-    pid, writer = attachment()["pid"], Writer(MOUNT / "upgrade")
+    pid = attachment()["pid"]
+    writer = Writer(MOUNT / "upgrade")
     curve("volume upgrade")
     assert writer.finish() is None
     assert attachment()["pid"] != pid
@@ -178,7 +183,8 @@ def kill() -> None:
     os.kill(pid := attachment()["pid"], signal.SIGKILL)
     assert Writer(MOUNT / "idle").finish() is None
     await_successor(pid)
-    found, writer = attachment(), Writer(MOUNT / "load")
+    found = attachment()
+    writer = Writer(MOUNT / "load")
     with stopped("chunkserver1"):
         os.kill(found["pid"], signal.SIGKILL)
     error = writer.finish()

@@ -162,7 +162,9 @@ class RestClient:
             await self.call("DELETE", path, options)
 
     async def close(self) -> None:
-        clients, self._open, self._idle = self._open, set(), []
+        clients = self._open
+        self._open = set()
+        self._idle = []
         for client in clients:
             await client.rest_client.close()
 
@@ -273,7 +275,8 @@ def _to_error(status: int, body: str, path: str) -> CurveError:
         document = json.loads(body)
         message, reason = document.get("message"), document.get("reason")
     except (ValueError, AttributeError):
-        message, reason = body[:200], None
+        message = body[:200]
+        reason = None
     what = f"{message or 'the request to the Kubernetes API failed'} (HTTP {status})"
     kind = AlreadyExists if reason == "AlreadyExists" else _ERRORS.get(status, Unavailable)
     if kind is not PermissionDenied:

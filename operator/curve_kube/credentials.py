@@ -44,7 +44,8 @@ def in_cluster() -> ConfigurationLoader:
     Raises:
         ConfigError: The process does not run in a pod.
     """
-    host, port = os.environ.get("KUBERNETES_SERVICE_HOST"), os.environ.get("KUBERNETES_SERVICE_PORT", "443")
+    host = os.environ.get("KUBERNETES_SERVICE_HOST")
+    port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
     if not host:
         raise ConfigError(
             "cannot use the Kubernetes API because the driver is not running in a pod",
@@ -69,7 +70,8 @@ def in_cluster_or_kubeconfig() -> ConfigurationLoader:
                 todo="Set automountServiceAccountToken to true",
             )
         return in_cluster()
-    path, configuration = os.environ.get("KUBECONFIG"), Configuration()
+    path = os.environ.get("KUBECONFIG")
+    configuration = Configuration()
     try:
         # The synchronous loader sets the same attributes as the asynchronous one, and can report errors at startup.
         config.load_kube_config(path, client_configuration=configuration, persist_config=False)  # type: ignore[no-untyped-call]

@@ -24,7 +24,8 @@ from curve_storage.units import MiB, format_quantity
 
 RESTORED_LABEL = "csi.curve.io/restored"
 """The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
-_HELM_RELEASE, _HELM_NAMESPACE = "meta.helm.sh/release-name", "meta.helm.sh/release-namespace"
+_HELM_RELEASE = "meta.helm.sh/release-name"
+_HELM_NAMESPACE = "meta.helm.sh/release-namespace"
 _KEPT_ANNOTATIONS = (_HELM_RELEASE, "cnpg.io/nodeSerial", "cnpg.io/pvcStatus")
 """Helm and CloudNativePG adopt an existing PVC only if it has these annotations."""
 _WORD = "[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
@@ -118,7 +119,8 @@ def printable(text: object) -> str:
 
 def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimBackup], list[str]]:
     """Return the usable backups of PVCs in the output of `curve backup list`, oldest first, and warnings on others."""
-    found, warnings = [], []
+    found = []
+    warnings = []
     for row in rows:
         if not row["name"]:
             warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
@@ -137,7 +139,8 @@ def _parse_row(raw: Mapping[str, Any]) -> ClaimBackup:
     row = msgspec.convert(raw, _Row)
     claim = msgspec.convert(json.loads(raw["labels"][MANIFEST_LABEL]), _Claim)
     # A shared volume may have no quota, or may exceed it.
-    size, uid = max(row.size, row.used_bytes), raw["labels"].get(NAMESPACE_UID_LABEL, "")
+    size = max(row.size, row.used_bytes)
+    uid = raw["labels"].get(NAMESPACE_UID_LABEL, "")
     return ClaimBackup(
         row.id,
         row.cluster_id,
@@ -168,7 +171,8 @@ def choose(backups: Sequence[ClaimBackup]) -> tuple[list[ClaimBackup], list[str]
     histories: dict[str, list[ClaimBackup]] = defaultdict(list)
     for each in backups:
         histories[each.name].append(each)
-    chosen, warnings = [], []
+    chosen = []
+    warnings = []
     for _, history in sorted(histories.items()):
         latest = history[-1]
         if latest.namespace_uid != backups[-1].namespace_uid:
@@ -206,7 +210,9 @@ def source_name(backup: ClaimBackup, namespace: str) -> str:
 
 def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, driver: str) -> list[dict[str, Any]]:
     """Return the VolumeSnapshotContent, VolumeSnapshot and PVC that restore a backup into a namespace."""
-    name, stored, labels = source_name(backup, namespace), backup.claim, {RESTORED_LABEL: namespace}
+    name = source_name(backup, namespace)
+    stored = backup.claim
+    labels = {RESTORED_LABEL: namespace}
     content = {
         "apiVersion": names.SNAPSHOT_API,
         "kind": "VolumeSnapshotContent",

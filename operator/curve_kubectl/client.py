@@ -76,7 +76,8 @@ class Kubectl:
 
     def run(self, *arguments: str, stdin: str = "", timeout: float = 60.0) -> str:
         """Return the output of a call. Raises a CurveError if it fails or takes more than `timeout` seconds."""
-        where, command = f"kubectl {arguments[0]}", self.command(*arguments)
+        where = f"kubectl {arguments[0]}"
+        command = self.command(*arguments)
         try:
             done = subprocess.run(command, input=stdin, capture_output=True, errors="replace", timeout=timeout)
         except FileNotFoundError:

@@ -170,12 +170,11 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
     if facts.write_error:
         yield Check(node, "sync latency", "failed", facts.write_error, "Choose a writable directory with --directory")
     else:
-        detail, remedy = (
-            f"{facts.sync_seconds * 1000:.2f} ms",
-            "Use a faster disk, because every write waits for a sync",
-        )
+        detail = f"{facts.sync_seconds * 1000:.2f} ms"
+        remedy = "Use a faster disk, because every write waits for a sync"
         yield check("sync latency", facts.sync_seconds <= _MAX_SYNC_SECONDS, "warning", detail, remedy)
-    skew, margin = facts.clock_offset - reference_offset, facts.clock_error + reference_error
+    skew = facts.clock_offset - reference_offset
+    margin = facts.clock_error + reference_error
     detail = f"{skew:+.1f} s (±{margin:.1f} s)"
     yield check(
         "clock skew", abs(skew) - margin <= _MAX_SKEW_SECONDS, "warning", detail, "Synchronize the clock with NTP"

@@ -104,7 +104,8 @@ def _aligned_buffer(size: int) -> mmap.mmap:
 
 
 def _measure(descriptor: int, size: int, seconds: float, writes: bool, block: int, depth: int) -> dict[str, float]:
-    blocks, sequence = size // block, itertools.count()
+    blocks = size // block
+    sequence = itertools.count()
 
     def work(buffer: mmap.mmap) -> list[float]:
         latencies: list[float] = []

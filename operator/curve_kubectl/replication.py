@@ -87,10 +87,8 @@ class _Operation:
 
     def request(self, action: Action, *, force: bool = False, namespace: str = "") -> tuple[SiteStatus, Request]:
         """Have the controller carry out a request, and wait for it. Raises FailedPrecondition if it is refused."""
-        wanted, last = (
-            Request(id=str(uuid.uuid4()), action=action, force=force, namespace=namespace),
-            self._read_status().request,
-        )
+        wanted = Request(id=str(uuid.uuid4()), action=action, force=force, namespace=namespace)
+        last = self._read_status().request
         if last and last.is_running and (last.action, last.force, last.namespace) == (action, force, namespace):
             wanted = last
         elif last and last.is_running and action == "Drill":
@@ -250,7 +248,8 @@ def _render_status(out: Console, resources: Sequence[Mapping[str, Any]]) -> None
         print("There are no CurveReplications.")
     for resource in resources:
         status = SiteStatus.model_validate(resource["status"])
-        role, point = status.role or "no role", status.last_sync_time
+        role = status.role or "no role"
+        point = status.last_sync_time
         print(f"{resource['metadata']['name']}: {role}, {status.phase}, last point {point or 'none'}")
         if status.message and not status.message.startswith("PVC "):
             print(printable(status.message))

@@ -174,7 +174,8 @@ def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request
     filesystems = curve("fs", "list") if any(each.backup.shared for each in encrypted) else []
     encrypted_filesystems = {each["name"] for each in filesystems if each["encrypted"]}
     for each in encrypted:
-        name, parameters = each.storage_class["metadata"]["name"], each.storage_class.get("parameters", {})
+        name = each.storage_class["metadata"]["name"]
+        parameters = each.storage_class.get("parameters", {})
         if parameters.get("encrypted") == "true" or parameters.get("filesystem") in encrypted_filesystems:
             continue
         problem = f"it was encrypted, but the StorageClass {name!r} " + (
@@ -216,7 +217,8 @@ def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
         # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
         clean_up(user)
     for each in planned:
-        name, driver = each.storage_class["metadata"]["name"], each.storage_class["provisioner"]
+        name = each.storage_class["metadata"]["name"]
+        driver = each.storage_class["provisioner"]
         items = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
         try:
             # The PVC comes last and alone, so that it never exists without its source.

@@ -51,7 +51,8 @@ def summarize(states: Sequence[ClusterState], objects: Sequence[dict[str, Any]],
 
     `states` are consecutive states of the cluster, and `objects` are the Kubernetes objects that were read for them.
     """
-    before, state = states[0], states[-1]
+    before = states[0]
+    state = states[-1]
     assert state.kubernetes is not None
     backups = [
         datetime.fromisoformat(stamp).timestamp()

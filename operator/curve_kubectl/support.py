@@ -69,7 +69,8 @@ def _select_objects(collector: Collector) -> list[dict[str, Any]]:
     own_namespace = collector.kubectl.namespace
 
     def is_selected(item: dict[str, Any]) -> bool:
-        kind, namespace = item["kind"], item["metadata"].get("namespace", "")
+        kind = item["kind"]
+        namespace = item["metadata"].get("namespace", "")
         if kind == "Pod":
             # The operator may run in another namespace.
             return (
@@ -120,7 +121,8 @@ async def _read_logs(
 
 
 def _read_kernel_messages(collector: Collector, lines: int, problems: list[str]) -> Iterator[tuple[str, str]]:
-    kubectl, pods = collector.kubectl, collector.pods
+    kubectl = collector.kubectl
+    pods = collector.pods
     for node in collector.records.nodes:
         name = f"kernel/{node.name}.log"
         try:

@@ -57,7 +57,8 @@ def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
 
 def restoring_manifests(claim: DeletedClaim, name: str) -> list[dict[str, Any]]:
     """Return the PersistentVolume and the PVC `name` that use the volume of a deleted PVC."""
-    reference, storage = claim.spec["claimRef"] | {"name": name}, {"storage": format_quantity(claim.size)}
+    reference = claim.spec["claimRef"] | {"name": name}
+    storage = {"storage": format_quantity(claim.size)}
     # The annotation makes the provisioner delete the volume again when the PVC is deleted.
     annotations = {"pv.kubernetes.io/provisioned-by": claim.spec["csi"]["driver"]}
     volume = {
@@ -105,7 +106,8 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
         )
     name = new_name or claim.name
     volume_manifest, claim_manifest = restoring_manifests(claim, name)
-    old_claim, old_volume = user.find("pvc", name), user.find("pv", claim.persistent_volume)
+    old_claim = user.find("pvc", name)
+    old_volume = user.find("pv", claim.persistent_volume)
     if old_claim and old_claim["spec"].get("volumeName") != claim.persistent_volume:
         raise AlreadyExists(
             f"cannot restore {target}: the namespace {user.namespace} has another PVC named {name}",

@@ -32,7 +32,8 @@ def check_unused(cluster: Mapping[str, Any]) -> None:
 
     Admission policies normally refuse this earlier, but Kubernetes 1.29 has none, and a deletion cannot be undone.
     """
-    metadata, status = cluster["metadata"], cluster.get("status") or {}
+    metadata = cluster["metadata"]
+    status = cluster.get("status") or {}
     name = metadata["name"]
     confirmed = (metadata.get("annotations") or {}).get(names.ANNOTATION_CONFIRM) == name
     if confirmed or cluster["spec"].get("cleanupConfirm") == "Confirm":

@@ -215,7 +215,9 @@ def _driver(name: str, pods: Sequence[Object] | None, namespace: str) -> kube.Dr
 
 
 def _claim(item: Object, volume: Object | None) -> kube.Claim:
-    metadata, spec, csi = item["metadata"], item["spec"], _dig(volume, "spec", "csi") or {}
+    metadata = item["metadata"]
+    spec = item["spec"]
+    csi = _dig(volume, "spec", "csi") or {}
     # The handle of a shared volume is [CLUSTER]/FILESYSTEM[/DIRECTORY], and that of a block volume has no slash.
     filesystem, _, directory = csi.get("volumeHandle", "").partition("/")[2].partition("/")
     return kube.Claim(
@@ -339,7 +341,8 @@ def _add_schedules(
 
 
 def _schedule(item: Object, classes: Mapping[str, kube.SnapshotClass]) -> Candidate:
-    spec, status = item.get("spec") or {}, item.get("status") or {}
+    spec = item.get("spec") or {}
+    status = item.get("status") or {}
     own = classes.get(spec.get("volumeSnapshotClassName", ""))
     schedule = kube.Schedule(
         name=item["metadata"]["name"],

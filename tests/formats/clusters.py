@@ -44,7 +44,8 @@ MASTER_KEYS = Keyring("k1", {"k1": bytes(range(32, 64))})
 PREFIXES = ("/checkpointed", "/logged")
 VOLUMES = {"volume": "bb.a", "volume@first": "aaaa", "clone": "aaca", "reverted": "d..."}
 """The contents of the volumes with each prefix, in the notation of `Administrator`."""
-LARGE_WRITE, LARGE_OFFSET = bytes(range(256)) * 64, 16 * BLOCK_SIZE
+LARGE_WRITE = bytes(range(256)) * 64
+LARGE_OFFSET = 16 * BLOCK_SIZE
 FIRST_FILES = {b"inline": b"small file", b"object": b"large file" * 1700}
 LATER_FILES = {b"inline": b"SMALL file", b"logged": b"later file"}
 UNSENT_FILES = {b"staged": b"still open", b"journaled": b"closed under a lease"}
@@ -56,7 +57,9 @@ class _Administrator(FilesAdministrator):
 
     def __init__(self, master_keys: Keyring | None, scenario: Callable[[_Administrator], Awaitable[None]]) -> None:
         world = FilesWorld(5)
-        world.storm, world.master_keys, world.log_segments = False, master_keys, (64,)
+        world.storm = False
+        world.master_keys = master_keys
+        world.log_segments = (64,)
         world.min_external_bytes = len(LARGE_WRITE)
         # The ledger checks histories that begin with an empty file system.
         world.ledger.applied = lambda *_: None
@@ -114,7 +117,8 @@ class PlainCluster(Sample):
             await self._leave_unsent_files(node)
             has_written.append(True)
 
-        admin, has_written = _Administrator(self.master_keys, scenario), list[bool]()
+        admin = _Administrator(self.master_keys, scenario)
+        has_written = list[bool]()
         node = FileNode(admin.world, "host", use_mount)
         node.write_behind = True
         admin.run(node.process, node.programs)
@@ -122,7 +126,8 @@ class PlainCluster(Sample):
             (directory / name).write_bytes(data)
 
     async def _create_cluster(self, admin: _Administrator) -> None:
-        cluster, encrypted = admin.connection, self.master_keys is not None
+        cluster = admin.connection
+        encrypted = self.master_keys is not None
         await admin.object_servers.create(cluster)
         pool = mds_pb2.CreatePoolRequest(name="fs_meta", copysets=1, kind=mds_pb2.POOL_KIND_META)
         await retry_until_ready(lambda: admin.mds.topology.CreatePool(pool, timeout=10))
@@ -159,7 +164,8 @@ class PlainCluster(Sample):
 
     async def _dump(self, admin: _Administrator) -> bytes:
         """Return what `dump.save` writes, which needs a real file system."""
-        pairs, writer = [(keys.FORMAT, bytes((FORMAT,)))], DumpWriter()
+        pairs = [(keys.FORMAT, bytes((FORMAT,)))]
+        writer = DumpWriter()
         async with lifecycle.admin_access(admin.connection, FILESYSTEM) as (grant, metadata):
             pairs += [pair async for page in dump.export_pages(metadata, grant.filesystem.id) for pair in page]
         return writer.begin(len(pairs)) + writer.pairs(pairs) + writer.end()
@@ -218,7 +224,8 @@ class PlainCluster(Sample):
             await admin.restore_metadata(msgspec.msgpack.decode((directory / "early-etcd").read_bytes()))
             await self._check_volumes(admin)
 
-        admin, image = _Administrator(self.master_keys, scenario), Image.load(directory)
+        admin = _Administrator(self.master_keys, scenario)
+        image = Image.load(directory)
         image.etcd = [(1, {})]
         del image.disks["host"]
         image.install([admin.world], [admin.bucket.objects])
@@ -246,7 +253,8 @@ class _NextDataProcess(ClientMachine):
     has_finished = False
 
     async def work(self, cluster: Cluster) -> None:
-        request, root = filesystems_pb2.Mount(id=MOUNT, node="host", path="/mnt"), SimPath("/host")
+        request = filesystems_pb2.Mount(id=MOUNT, node="host", path="/mnt")
+        root = SimPath("/host")
         mount = await retry_until_ready(partial(FilesystemMount.open, cluster, FILESYSTEM, request, 2, again=True))
         await mount.take_over(root / f"mounts/{MOUNT}", root / "caches", CacheLimits(300 * KiB, 0.1))
         await mount.finish()

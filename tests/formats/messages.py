@@ -206,7 +206,8 @@ class Credentials(Sample):
         (directory / "master-keys").write_text(self._MASTER_KEYS.encode())
 
     def check(self, directory: Path) -> None:
-        ring, ticket = token.Keyring.load(directory / "keyring"), (directory / "ticket").read_bytes()
+        ring = token.Keyring.load(directory / "keyring")
+        ticket = (directory / "ticket").read_bytes()
         assert token.TokenVerifier(ring).verify((directory / "token").read_bytes()) == self._CLAIMS
         assert attributes(tickets.verify(ticket, ring, self._CLAIMS), self._TICKET) == self._TICKET
         assert keyring.load(directory / "master-keys") == self._MASTER_KEYS
@@ -238,7 +239,8 @@ class MetadataBackups(Sample):
 
     def check(self, directory: Path) -> None:
         async def restore(objects: Path, sealer: Sealer) -> None:
-            bucket, file = MemoryBucket(), io.BytesIO()
+            bucket = MemoryBucket()
+            file = io.BytesIO()
             bucket.objects = {each.name: each.read_bytes() for each in objects.iterdir()}
             store = MetadataStore(bucket, 60, lambda: sealer)
             (manifest,) = await store.read_newest("c", 2)

@@ -135,7 +135,9 @@ class KeeperProtocol(Sample):
         assert asyncio.run(self._converse(directory)) == (directory / "exchange").read_text()
 
     async def _converse(self, directory: Path) -> str:
-        keeper, client, lines = Keeper(), KeeperClient(directory / "socket"), list[str]()
+        keeper = Keeper()
+        client = KeeperClient(directory / "socket")
+        lines = list[str]()
 
         async def serve(listener: socket.socket) -> None:
             while True:
@@ -147,7 +149,8 @@ class KeeperProtocol(Sample):
                     packet.send(connection, reply, descriptors)
 
         with packet.listen(str(client.path)) as listener, open(os.devnull) as device:
-            serving, name = asyncio.create_task(serve(listener)), keeper_key(7)
+            serving = asyncio.create_task(serve(listener))
+            name = keeper_key(7)
             await client.store(name, {"facts": self._SESSION.as_dict()}, device.fileno())
             assert list(await client.names()) == [name]
             descriptor, blob = await client.get(name)

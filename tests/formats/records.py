@@ -101,7 +101,8 @@ def _example(kind: Any, path: str, is_full: bool) -> Any:
         case inspect.IntType():
             low = kind.ge if kind.ge is not None else kind.gt + 1 if kind.gt is not None else 0
             high = kind.le if kind.le is not None else kind.lt - 1 if kind.lt is not None else 9999
-            step, low = kind.multiple_of or 1, max(low, 0)
+            step = kind.multiple_of or 1
+            low = max(low, 0)
             return -(-low // step) * step + number % min((high - low) // step + 1, 9999) * step
         case inspect.StrType():
             digits = f"{number:08x}"

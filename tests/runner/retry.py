@@ -62,7 +62,8 @@ def is_timeout(error: BaseException) -> bool:
     explains = error.__suppress_context__
     # asyncio.timeout() interrupts a wait by cancelling it.
     while isinstance(earlier, asyncio.CancelledError):
-        earlier, explains = earlier.__context__, False
+        earlier = earlier.__context__
+        explains = False
     if earlier is None or (explains and not isinstance(earlier, AssertionError)):
         return True
     return is_timeout(earlier)

@@ -118,7 +118,8 @@ def run(stage: Stage, coverage: Path | None = None) -> Outcome:
             outcome.passed += int(suite.get("tests", 0)) - failed - skipped
     if outcome.failed == 0 and (code != 0 or outcome.passed == 0):
         # Count the stage itself as a failure: it was aborted, found no tests or skipped them all.
-        outcome.code, outcome.failed = code or 1, 1
+        outcome.code = code or 1
+        outcome.failed = 1
     if stage.retry_timeouts and code == 1:
         retry_failures(outcome, environment)
     return outcome
@@ -191,7 +192,8 @@ def main() -> None:
         return
     signal.signal(signal.SIGTERM, _terminated)
     BUILD.mkdir(exist_ok=True)
-    coverage, reaches_floor = [], True
+    coverage = []
+    reaches_floor = True
     if arguments.full:
         outcomes = [outcome for name in names for outcome in run_part(name)]
         coverage = [line_coverage.report(BUILD / "coverage", name, [name])[1] for name in names]

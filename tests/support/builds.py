@@ -70,7 +70,8 @@ def previous_build() -> Build:
         return build
     cache.mkdir(mode=0o700, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
-        archive, extracted = Path(scratch, "source.tar"), Build(Path(scratch, "source"), build.label)
+        archive = Path(scratch, "source.tar")
+        extracted = Build(Path(scratch, "source"), build.label)
         command = ["git", "archive", f"--output={archive}", PREVIOUS_COMMIT, ":(glob)*/curve_*/**"]
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         if result.returncode:

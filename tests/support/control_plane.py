@@ -69,7 +69,8 @@ class ControlPlane:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> ControlPlane:
-        server, manager = program("kube-apiserver"), program("kube-controller-manager")
+        server = program("kube-apiserver")
+        manager = program("kube-controller-manager")
         (port,) = free_ports(1)
         url = f"https://127.0.0.1:{port}"
         credentials = self._folder / "credentials"

@@ -36,7 +36,9 @@ def two_tenants(suffix: str = "", time: float = 1000.0) -> model.ClusterState:
     )
     state.disks[2].state = "offline"
     for number, namespace in enumerate(("shop", "secret"), 1):
-        name, path, text = f"data{suffix}", f"/csi/{namespace}", f"{namespace}-text{suffix}"
+        name = f"data{suffix}"
+        path = f"/csi/{namespace}"
+        text = f"{namespace}-text{suffix}"
         volume = model.Volume(path=path, id=number, namespace=namespace, claim=name, size=GiB, pods=[text])
         state.volumes.append(replace(volume, nodes=["node1"], replicas=3, healthy_replicas=2, placement=b"\1"))
         state.volumes[-1].backup_series = namespace

@@ -98,7 +98,8 @@ class FakeMds:
     async def SetChunkServerState(self, request: pb.SetChunkServerStateRequest, context: Any) -> pb.Empty:
         daemon = next(each for each in self.daemons.values() if each.id == request.chunkserver_id)
         if request.admin != pb.ADMIN_STATE_READWRITE:
-            daemon.admin, daemon.copysets = pb.ADMIN_STATE_RETIRED, 0
+            daemon.admin = pb.ADMIN_STATE_RETIRED
+            daemon.copysets = 0
         return pb.Empty()
 
     async def List(self, request: Any, context: Any) -> filesystems_pb2.ListReply:
@@ -124,7 +125,9 @@ class FakeCluster:
     """
 
     def __init__(self, kube: KubeClient, namespace: str, directory: Path) -> None:
-        self.kube, self.namespace, self.directory = kube, namespace, directory
+        self.kube = kube
+        self.namespace = namespace
+        self.directory = directory
         self.host = f"127.{random.randrange(100, 250)}.{random.randrange(250)}.1"
         self.mds = FakeMds()
         self.restarts: list[set[tuple[str, str]]] = []
@@ -202,7 +205,8 @@ class FakeCluster:
         return {self._ran[each] for each in (wanted & self._ran.keys()) - set(map(_identity, pods))}
 
     async def _start(self, pod: Mapping[str, Any]) -> None:
-        metadata, role = pod["metadata"], component_of(pod)
+        metadata = pod["metadata"]
+        role = component_of(pod)
         self._started += 1
         # Nothing listens on this address.
         address = f"127.99.{self._started >> 8}.{self._started & 255}"
@@ -267,7 +271,8 @@ class Operator:
     """An operator subprocess and its HTTP port."""
 
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
-        self.process, self.port = process, port
+        self.process = process
+        self.port = port
 
     async def assert_still_running(self) -> None:
         """Assert that the operator is still running two seconds from now."""

@@ -101,8 +101,10 @@ class FakeKubelet:
 
     async def _member(self, pod: Mapping[str, Any]) -> None:
         """Sync an etcd pod. Unlike other daemons it may exit, and is then restarted by the next sync."""
-        uid, name = pod["metadata"]["uid"], pod["metadata"]["name"]
-        process, dead = self._processes.get(uid), name.removesuffix("-0") in self.dead
+        uid = pod["metadata"]["uid"]
+        name = pod["metadata"]["name"]
+        process = self._processes.get(uid)
+        dead = name.removesuffix("-0") in self.dead
         if process is None and not dead:
             self._processes[uid] = await self._start_etcd(pod)
             await self._update_status(pod, ready=False, state={"running": {}})
@@ -114,7 +116,8 @@ class FakeKubelet:
             await self._update_status(pod, ready=ready)
 
     async def _update_status(self, pod: Mapping[str, Any], *, ready: bool, state: Any = None) -> None:
-        name, stamp = pod["metadata"]["name"], datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        name = pod["metadata"]["name"]
+        stamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": stamp}
         status = {"phase": "Running", "podIP": self.address(name), "conditions": [condition]}
         if state is not None:
@@ -157,7 +160,8 @@ class FakeKubelet:
                 ((kind, wanted),) = source.items()
                 found = await self._data(kind[0].upper() + kind[1:], wanted["name"])
                 for item in wanted.get("items") or [{"key": key, "path": key} for key in found]:
-                    path, text = Path(self._local(pod, mounts[volume["name"]]), item["path"]), found[item["key"]]
+                    path = Path(self._local(pod, mounts[volume["name"]]), item["path"])
+                    text = found[item["key"]]
                     text = text if kind == "secret" else self._local(pod, text)
                     if not path.exists() or path.read_text() != text:
                         path.parent.mkdir(parents=True, exist_ok=True)

@@ -42,5 +42,6 @@ class FileVolumeProcess(VolumeProcess):
 
 
 if __name__ == "__main__":
-    shutdown.IDLE_LIMIT, shutdown.STALL_LIMIT = 1.0, 3.0
+    shutdown.IDLE_LIMIT = 1.0
+    shutdown.STALL_LIMIT = 3.0
     main(FileVolumeProcess)

@@ -46,7 +46,8 @@ class FilesystemHarness:
         """Run one reconcile, apply its actions to the simulated objects, and return the plan."""
         self.resource["spec"] = merge(self.given, self.resource["spec"])
         cluster = self.cluster and parse_cluster(self.cluster, default_image="curve:1")
-        first, added = dict(self.objects), dict[int, list[Any]]()
+        first = dict(self.objects)
+        added = dict[int, list[Any]]()
         for key, item in self.objects.items():
             if number := names.parse_added_store(item["metadata"].get("labels", {}).get(names.LABEL_INSTANCE, ""))[1]:
                 added.setdefault(number, []).append(first.pop(key))
@@ -59,7 +60,8 @@ class FilesystemHarness:
             persistent_volumes=self.volumes,
             added_objects=added,
         )
-        seen, wanted = replace(seen, pods=self.pods, nodes=self.nodes), parse_filesystem(self.resource)
+        seen = replace(seen, pods=self.pods, nodes=self.nodes)
+        wanted = parse_filesystem(self.resource)
         plan = make_plan(wanted, seen, self.now)
         self.status = build_status(wanted, seen, plan, self.now)
         self.resource["status"] = self.status.model_dump(by_alias=True)

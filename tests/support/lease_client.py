@@ -30,7 +30,8 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, ListDire
 from curve_storage.fs.protocol.requests.leases import RecallLease, WatchLease, WatchReply
 from curve_storage.fs.protocol.requests.slices import Write
 
-FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
+FILE = stat.S_IFREG | 0o644
+DIRECTORY = stat.S_IFDIR | 0o755
 
 
 async def recover(
@@ -54,7 +55,9 @@ class Link:
         self.commands: list[tuple[RequestHeader, Command]] = []
         self.queries: list[Query] = []
         self.next_key = itertools.count(1).__next__
-        self._world, self._recalls, self._generation = world, recalls, generation
+        self._world = world
+        self._recalls = recalls
+        self._generation = generation
 
     def start(self) -> None: ...
 
@@ -95,7 +98,9 @@ class Client:
     """File operations on top of a write-behind client, for use in tests."""
 
     def __init__(self, behind: WriteBehindClient, world: Any) -> None:
-        self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
+        self.behind = behind
+        self.link = behind.calls
+        self._numbers = world.numbers
 
     async def do(self, node: int, command: Command, unique: int = 0) -> Reply:
         return await asyncio.create_task(self.behind.execute(node, command, unique or next(self._numbers)))

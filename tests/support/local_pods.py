@@ -76,8 +76,11 @@ class LocalPod:
         self, plane: ControlPlane, name: str, address: str, volume: Path, directory: Path, hosts: str = ""
     ) -> None:
         self._hosts = hosts
-        self.name, self.address, self.volume = name, address, volume
-        self._plane, self._directory = plane, directory
+        self.name = name
+        self.address = address
+        self.volume = volume
+        self._plane = plane
+        self._directory = directory
         self.process: subprocess.Popen[bytes] | None = None
         (directory / "root").mkdir(parents=True)
         (directory / "log").touch()

@@ -14,8 +14,10 @@ import pytest
 @contextmanager
 def count_per_step(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> Iterator[list[int]]:
     """Provide the number of calls of a function in each iteration of the running loop. Other threads do not count."""
-    counts, original = [0], getattr(owner, name)
-    loop, thread = asyncio.get_running_loop(), threading.get_ident()
+    counts = [0]
+    original = getattr(owner, name)
+    loop = asyncio.get_running_loop()
+    thread = threading.get_ident()
 
     def counted(*arguments: Any, **options: Any) -> Any:
         if threading.get_ident() == thread:

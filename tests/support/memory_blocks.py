@@ -39,7 +39,8 @@ class MemoryBlocks:
 
     def after_crash(self, chance: random.Random) -> MemoryBlocks:
         """Return a copy of the volume in which a random subset of the in-flight blocks has been written."""
-        content, share = dict(self.content), chance.choice([0.0, 0.5, 0.9, 1.0])
+        content = dict(self.content)
+        share = chance.choice([0.0, 0.5, 0.9, 1.0])
         for blocks in self.in_flight.values():
             content.update({number: block for number, block in blocks.items() if chance.random() < share})
         return MemoryBlocks(self.size, self.chance, content)

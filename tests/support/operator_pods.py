@@ -73,7 +73,8 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
 
 def pod_of(workload: Manifest) -> Manifest:
     """Return the pod that a workload's controller would create."""
-    template, name = workload["spec"]["template"], workload["metadata"]["name"]
+    template = workload["spec"]["template"]
+    name = workload["metadata"]["name"]
     claims = [
         {"name": each["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}
         for each in workload["spec"].get("volumeClaimTemplates", ())

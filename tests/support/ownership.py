@@ -29,7 +29,9 @@ class Contest:
     """
 
     def __init__(self, rounds: int, rng: random.Random, on_round: Callable[[], None]) -> None:
-        self._rounds, self._rng, self._on_round = rounds, rng, on_round
+        self._rounds = rounds
+        self._rng = rng
+        self._on_round = on_round
         self.completed = self.acknowledged = self.refused = self.reads = 0
         self._serial = 0
         self._acquired = 0
@@ -84,7 +86,8 @@ class Contest:
 
     async def _write(self, device: Any, offset: int, own_round: int) -> bool:
         self._serial += 1
-        stamp, is_late = (own_round, self._serial), own_round < self._acquired
+        stamp = (own_round, self._serial)
+        is_late = own_round < self._acquired
         try:
             await device.write(offset, _STAMP.pack(*stamp) * _REPEATS)
         except PermissionDenied:

@@ -7,7 +7,9 @@ from typing import Any
 from curve_storage.diagnosis import kube, model
 from curve_storage.units import GiB
 
-NOW, HOUR, DAY = 1_800_000_000.0, 3600.0, 86400.0
+NOW = 1_800_000_000.0
+HOUR = 3600.0
+DAY = 86400.0
 NIGHTLY = kube.Schedule(
     name="nightly", kind=kube.BACKUP, cron="0 3 * * *", last_run=NOW - 5 * HOUR, next_run=NOW + 19 * HOUR
 )

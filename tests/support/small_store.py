@@ -54,7 +54,8 @@ async def fill(directory: ObjectStore, prefix: str = "", data: bytes = b"x") -> 
 
 def check_space(store: VolumeObjectStore) -> None:
     """Assert that every data block has exactly one owner, free extents are merged, and the used total is correct."""
-    sql, layout = store._database.sql, store._layout
+    sql = store._database.sql
+    layout = store._layout
     assert sql.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     free = sql.execute("SELECT start, count FROM free ORDER BY start").fetchall()
     used = [extent for (data,) in sql.execute("SELECT extents FROM objects") for extent in extents.decode(data)]
@@ -77,7 +78,8 @@ class Gate:
     """Blocks or fails the first matching volume operation. Set `open` to let a blocked operation continue."""
 
     def __init__(self, blocks: MemoryBlocks, kind: str, *, data: bool, error: Exception | None = None) -> None:
-        self.reached, self.open = asyncio.Event(), asyncio.Event()
+        self.reached = asyncio.Event()
+        self.open = asyncio.Event()
 
         async def before(what: str, offset: int, length: int) -> None:
             if what == kind and (offset >= SMALL.data(0) * B) == data and not self.reached.is_set():

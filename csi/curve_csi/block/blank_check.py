@@ -37,7 +37,10 @@ MARK_SIZE = 4 * KiB
 MARK = b"curve-csi: mkfs has begun on this volume and has not ended. Bytes of the volume then: %b\n"
 _MARK = re.compile(MARK.replace(b"%b", rb"([\d ]+)") + rb"\0*")
 
-_XFS_VERSION, _XFS_SECTOR, _XFS_IN_PROGRESS, _XFS_CRC = slice(100, 102), slice(102, 104), 126, slice(224, 228)
+_XFS_VERSION = slice(100, 102)
+_XFS_SECTOR = slice(102, 104)
+_XFS_IN_PROGRESS = 126
+_XFS_CRC = slice(224, 228)
 
 
 def size_of(device: str) -> int:
@@ -73,7 +76,8 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
     skipped = [*exclude, (FIRST_READ_SIZE, FIRST_READ_SIZE), (place, place + MARK_SIZE), (size, size)]
     if not everywhere and size > 2 * SIGNATURE_REGION_SIZE:
         skipped.append((SIGNATURE_REGION_SIZE, size - SIGNATURE_REGION_SIZE))
-    ranges, done = list[int](), 0
+    ranges = list[int]()
+    done = 0
     for start, end in sorted(skipped):
         if start > done:
             ranges += [done, start]

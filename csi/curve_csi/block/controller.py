@@ -136,7 +136,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         If an earlier call has created the volume on another node, it is returned, and the pod follows it there.
         """
         placement.refuse_sharing(request.volume_capabilities)
-        name, node = wanted.pool, placement.selected_node(request.accessibility_requirements, self._backend.driver)
+        name = wanted.pool
+        node = placement.selected_node(request.accessibility_requirements, self._backend.driver)
         has_begun = self._sources.is_copying(wanted.path)
         may_be_copying = request.HasField("volume_content_source") and not has_begun
         staged = await self._sources.find_local_copy(wanted.path) if may_be_copying else None

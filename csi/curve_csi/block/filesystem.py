@@ -29,7 +29,8 @@ RESIZE_MARKER = "curve-csi: resize2fs has not ended"
 LAST_MOUNTED = slice(1024 + 136, 1024 + 200)
 # The position of s_feature_compat, which is followed by s_feature_incompat.
 FEATURES = 1024 + 92
-FAST_COMMIT, NEEDS_RECOVERY = 0x400, 0x4
+FAST_COMMIT = 0x400
+NEEDS_RECOVERY = 0x4
 WIPE_HINT = (
     "Use volumeMode Block for this volume. If its data is not needed, attach the volume to a machine and erase all "
     "of it with `blkdiscard` (`wipefs` clears only signatures)"

@@ -11,7 +11,8 @@ The process that serves a volume's I/O uses about 48 MiB, and up to 32 MiB more 
 """
 MEMORY_DIVISOR = 4
 """Volumes may use the node's memory divided by this number. The rest is left for pods."""
-MIN_VOLUMES, MAX_VOLUMES = 8, 256
+MIN_VOLUMES = 8
+MAX_VOLUMES = 256
 
 
 def volumes_per_node(memory: int) -> int:

@@ -33,12 +33,14 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
         # mkfs.xfs refuses an option that is given twice.
         features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
         return ["mkfs.xfs", "-q", "-K", *features, *words]
-    extended, others = ["lazy_itable_init=1", "lazy_journal_init=1"], []
+    extended = ["lazy_itable_init=1", "lazy_journal_init=1"]
+    others = []
     try:
         pairs, rest = getopt.getopt(list(words), _EXT4_OPTIONS)
     except getopt.GetoptError:
         # Pass invalid options on, so that mkfs reports the error.
-        pairs, rest = [], list(words)
+        pairs = []
+        rest = list(words)
     # -G chooses another layout of the metadata. With -G 1, packing it yields a file system with wrong block counts.
     if "-G" not in dict(pairs):
         extended.append("packed_meta_blocks=1")
@@ -80,7 +82,8 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
                 where=f"a sparse file of {format_size(size)} in {tempfile.gettempdir()}",
                 todo="Check mkfsOptions, and the free space in that directory",
             ) from error
-        found, end = [], 0
+        found = []
+        end = 0
         while end < size:
             try:
                 start = os.lseek(image, end, os.SEEK_DATA)

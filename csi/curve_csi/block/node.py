@@ -180,7 +180,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         request: Staging,
         report_step: Callable[[str], None],
     ) -> None:
-        attributes, read_only = request.volume_context, request.publish_context.get("readOnly") == "true"
+        attributes = request.volume_context
+        read_only = request.publish_context.get("readOnly") == "true"
         kind = capabilities.filesystem(capability, parameters.filesystem_of(attributes))
         device = attachment.device
         present = mounts.mount_at(staging)

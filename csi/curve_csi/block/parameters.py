@@ -15,7 +15,8 @@ from curve_storage.model import sector_size, snapshot_space
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
 
 WRITE_OWNERSHIP = "writeOwnership"
-AUTOMATIC, EXPLICIT = "automatic", "explicit"
+AUTOMATIC = "automatic"
+EXPLICIT = "explicit"
 ENCRYPTED = "encrypted"
 _IMMUTABLE = (
     "pool",

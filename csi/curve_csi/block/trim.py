@@ -108,7 +108,11 @@ class Trimmer:
     """Trims one volume at a time, each once in `interval` seconds, and keeps its progress in the file `state`."""
 
     def __init__(self, volumes: VolumeHostClient, gate: TrimGate, interval: float, state: Path, clock: Clock) -> None:
-        self._host, self._gate, self._interval, self._state, self._clock = volumes, gate, interval, state, clock
+        self._host = volumes
+        self._gate = gate
+        self._interval = interval
+        self._state = state
+        self._clock = clock
         self._schedule = TrimSchedule(interval)
         self._retry_at: dict[int, float] = {}
         try:

@@ -169,7 +169,8 @@ class FilesystemBackend:
 
         Raises NotFound, or InvalidArgument if the volume is a whole file system or is not at its top level.
         """
-        volume, present = await self._parse_local_id(csi_id), await self.size(csi_id)
+        volume = await self._parse_local_id(csi_id)
+        present = await self.size(csi_id)
         if not volume.directory:
             raise InvalidArgument(
                 "cannot expand the volume: it is a whole file system", where=csi_id, todo="Use `curve fs quota`"
@@ -206,7 +207,8 @@ class FilesystemBackend:
 
     async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""
-        cluster, sizes = await self.cluster_id(), {}
+        cluster = await self.cluster_id()
+        sizes = {}
         for filesystem in await self.ready_filesystems():
             # The file system may have been deleted since it was listed.
             with suppress(NotFound):

@@ -50,7 +50,8 @@ def _options(capability: csi.VolumeCapability) -> list[str]:
 
 def unsupported_reason(capability: csi.VolumeCapability) -> str | None:
     """Return why the driver does not support this capability, or None if it does."""
-    kind, mount = capability.WhichOneof("access_type"), capability.mount
+    kind = capability.WhichOneof("access_type")
+    mount = capability.mount
     if kind is None:
         return "the capability names neither mount nor block"
     if kind == "block":

@@ -29,7 +29,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
     def __init__(self, backend: FilesystemBackend, driver: str) -> None:
         self._backend = backend
         self._locks = OperationLocks()
-        local, backups = DirectorySnapshots(backend, driver), DirectoryBackups(backend, driver)
+        local = DirectorySnapshots(backend, driver)
+        backups = DirectoryBackups(backend, driver)
         super().__init__(local, backups)
         self._sources = DirectorySources(backend, local, backups)
 

@@ -41,7 +41,8 @@ log = logs.get("curve_csi.mount_access")
 
 def claims_of(pod: Mapping[str, Any]) -> tuple[str, list[Claim]] | None:
     """Return a pod's node and PVCs, or None if it has no PVC, is not scheduled, or has terminated."""
-    metadata, node = pod["metadata"], pod["spec"].get("nodeName")
+    metadata = pod["metadata"]
+    node = pod["spec"].get("nodeName")
     claims = [
         (metadata["namespace"], claim["claimName"] if claim else f"{metadata['name']}-{volume['name']}")
         for volume in pod["spec"].get("volumes") or ()
@@ -55,7 +56,8 @@ def claims_of(pod: Mapping[str, Any]) -> tuple[str, list[Claim]] | None:
 
 def filesystem_of(volume: Mapping[str, Any], driver: str) -> tuple[Claim, str] | None:
     """Return a PersistentVolume's PVC and file system, or None if it is unbound or belongs to another driver."""
-    source, claim = volume["spec"].get("csi") or {}, volume["spec"].get("claimRef")
+    source = volume["spec"].get("csi") or {}
+    claim = volume["spec"].get("claimRef")
     if source.get("driver") != driver or not claim or (volume.get("status") or {}).get("phase") != "Bound":
         return None
     try:
@@ -108,7 +110,8 @@ class _WatchCache(Generic[T]):
                 await asyncio.sleep(_RETRY_INTERVAL)
 
     async def _list(self) -> str:
-        found, query = dict[str, T](), {"limit": "250"}
+        found = dict[str, T]()
+        query = {"limit": "250"}
         while True:
             page = await self._api.read(self._path, **query)
             found |= {item["metadata"]["uid"]: it for item in page["items"] or () if (it := self._digest(item))}
@@ -132,7 +135,8 @@ class _WatchCache(Generic[T]):
             version = item["metadata"]["resourceVersion"]
             if event["type"] == "BOOKMARK":
                 continue
-            uid, now = item["metadata"]["uid"], None if event["type"] == "DELETED" else self._digest(item)
+            uid = item["metadata"]["uid"]
+            now = None if event["type"] == "DELETED" else self._digest(item)
             if now is None:
                 self.known.pop(uid, None)
             elif self.known.get(uid) != now:
@@ -159,7 +163,8 @@ class MountAccessPublisher:
                 group.create_task(work)
 
     async def _reconcile_loop(self) -> None:
-        clock, next_check = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        next_check = 0.0
         while True:
             self._changed.clear()
             try:
@@ -177,7 +182,8 @@ class MountAccessPublisher:
 
     def _desired(self) -> set[Publication] | None:
         """Return the (file system, node) pairs that running pods need, or None while a watch cache is not in sync."""
-        pods, volumes = self._pods.known, self._volumes.known
+        pods = self._pods.known
+        volumes = self._volumes.known
         return None if pods is None or volumes is None else publications(pods.values(), volumes.values())
 
     async def _publish(self) -> None:
@@ -204,7 +210,8 @@ class MountAccessPublisher:
         self._published = {(each.name, node) for each in listed for node in each.nodes}
         desired = self._desired()
         unneeded = set() if desired is None else self._published - desired
-        twice, self._unneeded = unneeded & self._unneeded, unneeded - self._unneeded
+        twice = unneeded & self._unneeded
+        self._unneeded = unneeded - self._unneeded
         for name, nodes in _by_filesystem(twice).items():
             self._published -= {(name, node) for node in nodes}
             with suppress(NotFound):

@@ -115,7 +115,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
         The usage is empty if the mount does not report it.
         """
-        volume, table = volume_id.parse(text), mountinfo.mounts()
+        volume = volume_id.parse(text)
+        table = mountinfo.mounts()
         candidates = [mountinfo.find_topmost(_resolved(path), table)] if path else self._node_mounts.pod_mounts(table)
         mount = next((each for each in candidates if each is not None and is_mount_of(each, volume)), None)
         if mount is None:

@@ -54,7 +54,8 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             raise InvalidArgument(
                 f"unknown parameter {key!r}", where=_WHERE, todo=f"Supported parameters: {', '.join(KNOWN)}"
             )
-    filesystem, files = raw.get("filesystem", ""), raw.get("maxFiles", "0")
+    filesystem = raw.get("filesystem", "")
+    files = raw.get("maxFiles", "0")
     for key, value, pattern, todo in (
         (
             "filesystem",

@@ -154,7 +154,8 @@ class NodeCertificate:
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        ca_bundle, now = read_pem(tls.ca), self._now()
+        ca_bundle = read_pem(tls.ca)
+        now = self._now()
         why = find_certificate_problem(cert, private, ca_bundle, self._node, now)
         if not why and not current_problem and _valid_from(held) <= now < _valid_from(cert):
             why = (

@@ -81,7 +81,8 @@ class BrokenVolumeRecovery:
             message = f"A volume of this pod is broken on node {volume.node}: {volume.reason}. {outcome}"
             await self._objects.record_event(pod, EVENT, message)
 
-        known, history.pods = history.pods, frozenset(pod.uid for pod in users)
+        known = history.pods
+        history.pods = frozenset(pod.uid for pod in users)
         if reason := pod_policy.find_restart_obstacle(users) if self._restart else "csi.nodeLoss.enabled is false":
             for pod in users:
                 await tell(pod, f"Delete all pods that use the volume. They are not restarted, because {reason}")

@@ -42,7 +42,8 @@ def choose_labels(volumes: list[Manifest], drivers: Mapping[str, str], cluster_i
 
     wanted: _Labels = {}
     for volume in sorted((each for each in volumes if "csi" in each["spec"]), key=rank):
-        driver, handle = volume["spec"]["csi"]["driver"], volume["spec"]["csi"]["volumeHandle"]
+        driver = volume["spec"]["csi"]["driver"]
+        handle = volume["spec"]["csi"]["volumeHandle"]
         claim = volume["spec"]["claimRef"] if _is_claimed(volume) else {}
         labels = claims.labels_for(claim.get("namespace", ""), claim.get("name", ""), volume["metadata"]["name"])
         # A manually created PersistentVolume may have a malformed handle.

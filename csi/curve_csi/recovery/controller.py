@@ -61,7 +61,10 @@ class Recovery:
 
     async def run(self) -> None:
         """Run the loops until the task is cancelled."""
-        options, cluster, objects, timing = self._options, self._cluster, self._objects, self._timing
+        options = self._options
+        cluster = self._cluster
+        objects = self._objects
+        timing = self._timing
         lost = LostNodeRecovery(cluster, objects, options.node_loss_after, options.mounts)
         dead = DeadMountRecovery(cluster, objects, timing.dead_mount_grace)
         labeler = ClaimLabeler(cluster, options.recover)

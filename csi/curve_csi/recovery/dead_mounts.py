@@ -40,14 +40,16 @@ class DeadMountRecovery:
         A node is examined some time after it has lost a file system mount, or has got a volume that is attached but not
         open. Raises CurveError.
         """
-        now, nodes = self._cluster.clock.monotonic(), inventory.nodes.values()
+        now = self._cluster.clock.monotonic()
+        nodes = inventory.nodes.values()
         mounts = {(node.name, each.filesystem) for node in nodes for each in node.mounts}
         unopened = {(node.name, each.id, each.epoch) for node in nodes for each in node.volumes if not each.opened}
         for name in {each[0] for each in self._mounts - mounts} | {each[0] for each in unopened - self._unopened}:
             soon = now + self._grace_period
             due = min(soon, self._due[name][0]) if name in self._due else soon
             self._due[name] = (due, Backoff(2 * self._grace_period, MAX_RECHECK_INTERVAL))
-        self._mounts, self._unopened = mounts, unopened
+        self._mounts = mounts
+        self._unopened = unopened
         for name, (due, backoff) in sorted(self._due.items(), key=lambda each: each[1][0]):
             if due <= now:
                 self._due[name] = (now + backoff.next(), backoff)
@@ -74,7 +76,8 @@ class DeadMountRecovery:
             elif await objects.delete_pod(pod, force=False):
                 outcome = "The pod was deleted so that it is recreated"
             else:
-                refused, outcome = True, "Kubernetes refused to delete the pod: see the log of the CSI controller"
+                refused = True
+                outcome = "Kubernetes refused to delete the pod: see the log of the CSI controller"
             await objects.record_event(
                 pod, "CurveMountDead", f"A volume of this pod was fenced on node {name}. {outcome}"
             )

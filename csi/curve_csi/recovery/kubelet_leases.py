@@ -57,9 +57,11 @@ class KubeletMonitor:
     def observe(self, leases: Iterable[Manifest], now: float) -> None:
         """Record the current state of all Leases in the namespace kube-node-lease."""
         before = self._seen if now - self._now <= MAX_OBSERVATION_GAP else {}
-        self._seen, self._now = {}, now
+        self._seen = {}
+        self._now = now
         for lease in leases:
-            name, version = lease["metadata"]["name"], lease["metadata"]["resourceVersion"]
+            name = lease["metadata"]["name"]
+            version = lease["metadata"]["resourceVersion"]
             known = before.get(name)
             if known is None or known.version != version:
                 duration = lease.get("spec", {}).get("leaseDurationSeconds") or _DEFAULT_LEASE_SECONDS

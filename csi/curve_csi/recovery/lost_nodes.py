@@ -129,7 +129,8 @@ class LostNodeRecovery:
         Return True if the node was handled or is not part of this Kubernetes cluster, and False if it does not count as
         lost yet.
         """
-        objects, name = self._objects, held.name
+        objects = self._objects
+        name = held.name
         node = await objects.node(name)
         if kubelet_leases.is_ready(node) and not self._kubelets.has_stopped(name):
             return False
@@ -219,7 +220,8 @@ class LostNodeRecovery:
                 return True
             return False
 
-        tokens, numbers = await fence(mounts=[each.id for each in mounts]), sorted(plan.volumes)
+        tokens = await fence(mounts=[each.id for each in mounts])
+        numbers = sorted(plan.volumes)
         failed = await asyncio.gather(
             *(fails(fence([number]), f"volume {number}") for number in numbers),
             *(fails(evict_mount(each), f"file system {each.filesystem}") for each in mounts),

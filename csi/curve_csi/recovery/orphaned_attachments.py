@@ -30,13 +30,16 @@ class OrphanedAttachmentRecovery:
         Releasing stops the node's I/O, so a volume is skipped if a pod uses it or if this Kubernetes cluster has no
         PersistentVolume for it.
         """
-        objects, inventory = self._objects, await node_inventory.fetch_inventory(self._cluster, 0.0)
+        objects = self._objects
+        inventory = await node_inventory.fetch_inventory(self._cluster, 0.0)
         ours = [(node, each) for node in inventory.nodes.values() for each in node.volumes if each.by == self._driver]
         names = await objects.attachment_names() if ours else set()
-        before, self._missed = self._missed, set()
+        before = self._missed
+        self._missed = set()
         known: set[str] | None = None
         for node, volume in ours:
-            handle, key = inventory.handle(volume), (node.name, volume.id, volume.epoch)
+            handle = inventory.handle(volume)
+            key = (node.name, volume.id, volume.epoch)
             if objects.attachment_name(handle, node.name) in names:
                 continue
             self._missed.add(key)

@@ -97,8 +97,11 @@ def summarize_pod(
         drivers: The name of each driver, by kind.
         cluster: The ID of the storage cluster.
     """
-    metadata, status = pod["metadata"], pod.get("status", {})
-    numbers, names, pools = set(), set(), set()
+    metadata = pod["metadata"]
+    status = pod.get("status", {})
+    numbers = set()
+    names = set()
+    pools = set()
     foreign = [
         each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _NODE_LOCAL_VOLUME_TYPES - _CLAIMS
     ]

@@ -35,7 +35,8 @@ class RestoreEvents:
         restores = {each.id: each.restore for each in listed.entries if not each.deleted_ms}
         if not (restores or self._percents):
             return
-        claims, record = await self._list_claims(), self._objects.record_event
+        claims = await self._list_claims()
+        record = self._objects.record_event
         for volume, restore in restores.items():
             percent = max(self._percents.get(volume, 0), restore.percent // _PERCENT_STEP * _PERCENT_STEP)
             self._percents[volume] = percent
@@ -58,7 +59,8 @@ class RestoreEvents:
         cluster_id = (await self._cluster.mds.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)).cluster_id
         claims = {}
         for each in await self._objects.persistent_volumes():
-            source, claim = each["spec"].get("csi", {}), each["spec"].get("claimRef", {})
+            source = each["spec"].get("csi", {})
+            claim = each["spec"].get("claimRef", {})
             if source.get("driver") == self._driver and "uid" in claim and each["status"].get("phase") == "Bound":
                 # A manually created PersistentVolume may have a malformed handle.
                 with suppress(NotFound):

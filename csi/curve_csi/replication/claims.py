@@ -93,7 +93,8 @@ def is_claim_name(text: str) -> bool:
 
 def is_selected(spec: Mapping[str, Any], claim: Manifest) -> bool:
     """Return whether the spec of a CurveReplication selects a PVC. It never selects a pod's ephemeral volume."""
-    metadata, selector = claim["metadata"], spec["claims"].get("selector") or {}
+    metadata = claim["metadata"]
+    selector = spec["claims"].get("selector") or {}
     labels = metadata.get("labels") or {}
 
     def holds(term: Mapping[str, Any]) -> bool:
@@ -131,9 +132,12 @@ def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[Claim
     Raises:
         FailedPrecondition: The PVC must wait.
     """
-    namespace, name = claim["metadata"]["namespace"], claim["metadata"]["name"]
+    namespace = claim["metadata"]["namespace"]
+    name = claim["metadata"]["name"]
     for resource in resources:
-        spec, status, replication = resource["spec"], status_of(resource), resource["metadata"]["name"]
+        spec = resource["spec"]
+        status = status_of(resource)
+        replication = resource["metadata"]["name"]
         drill = next((each for each in status.drills if each.namespace == namespace), None)
         if drill is None and spec["claims"]["namespace"] != namespace:
             continue
@@ -319,7 +323,8 @@ def _is_source(entry: ClaimStatus, observed: Observed) -> bool:
     """Return whether a PVC is bound to its replicated block volume, or to the shared volume that was last described."""
     if entry.volume:
         return entry.volume == observed.find_block_volume(entry.name)
-    source, path = entry.shared, observed.find_directory(entry.name)
+    source = entry.shared
+    path = observed.find_directory(entry.name)
     return source is not None and (source.cluster, source.path) == (observed.cluster, path)
 
 
@@ -328,7 +333,8 @@ def _assess_unbound(
 ) -> ClaimStatus | None:
     # Only a PVC that is deleted while this site serves it takes its data out of the replication.
     is_serving = is_primary and (before.is_serving or not before.role)
-    claim, replica = observed.claims.get(entry.name), observed.replicas.get(entry.name)
+    claim = observed.claims.get(entry.name)
+    replica = observed.replicas.get(entry.name)
     if replica is None and entry.shared is None:
         if (path := observed.retained.get(entry.name)) and not (claim and is_exempt(claim)):
             note = f"it has left the replication, and {path} is its last copy. For an empty volume, {_OPT_OUT}"

@@ -87,7 +87,8 @@ class ReplicationController:
         _export_readiness(found)
         statuses = {each["metadata"]["uid"]: claims.status_of(each) for each in found}
         running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
-        now, self._is_busy = self._clock.monotonic(), bool(running)
+        now = self._clock.monotonic()
+        self._is_busy = bool(running)
         # The sweep runs between rounds, so that no clone can be newer than the status that it sees.
         owners = {*statuses, *(drill.uid for each in statuses.values() for drill in each.drills)}
         if now >= self._next_sweep or self._owners - owners:
@@ -98,7 +99,8 @@ class ReplicationController:
             or _Worker(Reconciler(self._api, self._backend, self._drivers, self._clock, self._installation))
             for uid in statuses
         }
-        namespaces, rounds = {each["spec"]["claims"]["namespace"] for each in found}, []
+        namespaces = {each["spec"]["claims"]["namespace"] for each in found}
+        rounds = []
         for resource, (uid, worker) in zip(found, self._workers.items(), strict=True):
             is_edited = resource["metadata"]["generation"] != statuses[uid].observed_generation
             # After a request, the command waits to see the PVCs bound.
@@ -112,7 +114,8 @@ class ReplicationController:
     async def _sweep(self, found: list[Manifest]) -> None:
         """Delete the clones of ended drills, and the replications that this driver has made for deleted resources."""
         await Drills(self._api, self._backend, self._installation).sweep(found)
-        rpc, names = self._backend.backups.replications, {each["metadata"]["name"] for each in found}
+        rpc = self._backend.backups.replications
+        names = {each["metadata"]["name"] for each in found}
         if not (await self._backend.client.backup_locator.Locate(mds.Empty(), timeout=MDS_TIMEOUT)).addresses:
             return
         try:

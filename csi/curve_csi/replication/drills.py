@@ -51,7 +51,9 @@ class Drills:
         for claim in await self._api.items(resources.claims_path(namespace), only_metadata=True):
             if (name := claim["metadata"]["name"]) in wanted:
                 raise FailedPrecondition(f"the PVC {namespace}/{name} exists already", todo="Use a new namespace")
-        uid, volumes, copies = found["metadata"]["uid"], {each.key: each for each in site.volumes}, []
+        uid = found["metadata"]["uid"]
+        volumes = {each.key: each for each in site.volumes}
+        copies = []
         for name, each in wanted.items():
             clone = await self._clone(uid, volumes[name]) if each.volume else ""
             message = "" if clone or each.backup else "it had no backup when the drill began"

@@ -123,7 +123,8 @@ class BlockGuard(Guard):
         self, request: csi.CreateVolumeRequest, wanted: parameters.Parameters, volume: mds.Volume, *, is_drill: bool
     ) -> None:
         """Give a volume the size, labels, limits and path of one that was created for the request."""
-        namespace, reference = self._cluster.mds.namespace, mds.VolumeRef(id=volume.id)
+        namespace = self._cluster.mds.namespace
+        reference = mds.VolumeRef(id=volume.id)
         if volume.size < (size := capacity.choose_size(request.capacity_range)):
             await self._backend.extend(volume, size)
         labels = {

@@ -120,7 +120,8 @@ class Reconciler:
         return status, problem or requests.describe_problems(status.claims, *(["Conflict"] if is_seeding else []))
 
     async def _get_or_create(self, resource: Manifest, before: SiteStatus) -> pb.Replication:
-        name, spec = resource["metadata"]["name"], resource["spec"]
+        name = resource["metadata"]["name"]
+        spec = resource["spec"]
         try:
             site: pb.Replication = await self._rpc.Get(pb.ReplicationRef(name=name))
         except NotFound:
@@ -134,12 +135,16 @@ class Reconciler:
         return site
 
     async def _observe(self, spec: Manifest, site: pb.Replication, before: SiteStatus) -> Observed:
-        api, cluster = self._api, await self._backend.cluster_id()
+        api = self._api
+        cluster = await self._backend.cluster_id()
         found = _by_name(await api.items(resources.claims_path(spec["claims"]["namespace"])))
-        shared, replicas, sources = claims.decode_shared(site.description, before), {}, {}
+        shared = claims.decode_shared(site.description, before)
+        replicas = {}
+        sources = {}
         manifests = {each.name: each.manifest for each in before.claims}
         for each in (each for each in site.volumes if claims.is_claim_name(each.key)):
-            csi_id, persistent = str(volume_id.VolumeId(cluster, each.pool or DEFAULT_POOL, each.volume_id)), None
+            csi_id = str(volume_id.VolumeId(cluster, each.pool or DEFAULT_POOL, each.volume_id))
+            persistent = None
             had_claim = False
             # The service may still list a volume that has just been deleted.
             with suppress(NotFound):
@@ -164,7 +169,8 @@ class Reconciler:
         self, entries: Sequence[ClaimStatus], site: pb.Replication, before: SiteStatus
     ) -> list[ClaimStatus]:
         """Add to each shared PVC the backup from which it would be restored now."""
-        request, is_primary = before.request, site.role == pb.ROLE_PRIMARY
+        request = before.request
+        is_primary = site.role == pb.ROLE_PRIMARY
         is_due = self._clock.monotonic() >= self._next_backup_check or before.role != role_name(site.role)
         if is_due or (request is not None and request.state == "New"):
             self._next_backup_check = self._clock.monotonic() + _BACKUP_CHECK_SECONDS
@@ -257,7 +263,8 @@ class Reconciler:
         """Take the next step of a running request."""
         if request.state == "New" and not requests.has_expired(request, site, self._clock.wall()):
             # The token is stored before it is used, so that a repeated step cannot force anything twice.
-            token, now = site.force_token if request.force else "", int(self._clock.wall())
+            token = site.force_token if request.force else ""
+            now = int(self._clock.wall())
             return _with_request(status, request, state="Preparing", started=now, force_token=token, message="")
         namespace = spec["claims"]["namespace"]
         pods = await self._find_pods(namespace, observed) if request.action == "Demote" else {}
@@ -322,7 +329,8 @@ class Reconciler:
 
     async def _publish(self, resource: Manifest, status: SiteStatus, problem: str) -> None:
         """Write the status with its Ready condition, unless the resource has changed since it was read."""
-        metadata, before = resource["metadata"], resource.get("status") or {}
+        metadata = resource["metadata"]
+        before = resource.get("status") or {}
         is_failing = status.phase in ("Failing", "Superseded")
         message = (status.message if is_failing else "") or problem or status.message
         ready = "False" if problem or is_failing else "True"

@@ -65,9 +65,11 @@ def decide(
     elif request.action == "Promote":
         step, reason = _check_promotion(request, site, claims)
     elif site.role != pb.ROLE_STANDBY or not (site.HasField("last_point") and site.volumes):
-        step, reason = "fail", "a drill needs a standby that has a complete point"
+        step = "fail"
+        reason = "a drill needs a standby that has a complete point"
     else:
-        step, reason = "act", ""
+        step = "act"
+        reason = ""
     return "fail" if step == "wait" and now - request.started > WAIT_SECONDS else step, reason
 
 

@@ -28,7 +28,8 @@ def check_owner(resource: Manifest, labels: Mapping[str, str], installation: str
     `resource` is the CurveReplication, and `labels` are those of the replication with the same name in the
     snapshotclone service.
     """
-    name, owner = resource["metadata"]["name"], labels.get(INSTALLATION_LABEL)
+    name = resource["metadata"]["name"]
+    owner = labels.get(INSTALLATION_LABEL)
     if owner and owner not in (installation, resource["metadata"].get("annotations", {}).get(_TAKE_OVER)):
         raise FailedPrecondition(
             f"the replication {name} belongs to another installation of the driver that uses this Curve cluster",

@@ -33,7 +33,8 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     async def GetPluginCapabilities(
         self, request: csi.GetPluginCapabilitiesRequest, context: Any
     ) -> csi.GetPluginCapabilitiesResponse:
-        service, expansion = csi.PluginCapability.Service, csi.PluginCapability.VolumeExpansion
+        service = csi.PluginCapability.Service
+        expansion = csi.PluginCapability.VolumeExpansion
         kinds = [service.CONTROLLER_SERVICE] + [service.VOLUME_ACCESSIBILITY_CONSTRAINTS] * self._topology
         if self._snapshots:
             kinds += [service.GROUP_CONTROLLER_SERVICE, service.SNAPSHOT_METADATA_SERVICE]

@@ -81,7 +81,8 @@ class Registration:
         self._server = server
 
     async def close(self) -> None:
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             await server.stop(grace=5)
         self._path.unlink(missing_ok=True)

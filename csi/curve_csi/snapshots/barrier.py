@@ -64,7 +64,8 @@ class Barrier:
         group = self._sets.setdefault(key, _Set())
         group.requested = now
         if name not in group.members:
-            group.members[name], group.arrived = volume, now
+            group.members[name] = volume
+            group.arrived = now
         if group.taking is None and (len(group.members) >= size or now - group.arrived >= SET_TIMEOUT_SECONDS):
             # It runs independently of the request, whose cancellation must not affect the other members.
             group.taking = asyncio.ensure_future(take(dict(group.members)))

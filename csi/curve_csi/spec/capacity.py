@@ -21,7 +21,9 @@ def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
         InvalidArgument: The range has a negative bound.
         OutOfRange: The range contains no such size.
     """
-    required, limit, step = capacity_range.required_bytes, capacity_range.limit_bytes, _UNITS[unit]
+    required = capacity_range.required_bytes
+    limit = capacity_range.limit_bytes
+    step = _UNITS[unit]
     if required < 0 or limit < 0:
         raise InvalidArgument("the capacity range is negative", where="capacity_range", todo="Pass sizes of 0 or more")
     limit = limit or _MAX_SIZE

@@ -93,7 +93,8 @@ def _create_v1(parts: Sequence[str]) -> None:
             continue
         directory = mount
         for part in parts:
-            parent, directory = directory, directory / part
+            parent = directory
+            directory = directory / part
             directory.mkdir(exist_ok=True)
             if "cpuset" in options:
                 for file in ("cpuset.cpus", "cpuset.mems"):

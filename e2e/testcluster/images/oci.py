@@ -43,7 +43,8 @@ def layer(files: Mapping[str, Path | bytes]) -> bytes:
                 if parent not in made and parent != ".":
                     made.add(parent)
                     entry = tarfile.TarInfo(parent)
-                    entry.type, entry.mode = tarfile.DIRTYPE, 0o1777 if parent == "tmp" else 0o755
+                    entry.type = tarfile.DIRTYPE
+                    entry.mode = 0o1777 if parent == "tmp" else 0o755
                     archive.addfile(entry)
             if name.endswith("/"):
                 continue

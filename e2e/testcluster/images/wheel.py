@@ -90,7 +90,8 @@ def is_cached(places: ClusterPaths) -> bool:
 
 def build(places: ClusterPaths, directory: Path, *, compiled: bool, repository: Path = REPOSITORY) -> Path:
     """Build a wheel below an empty directory, and return the subdirectory that contains only that wheel."""
-    source, made = directory / "source", directory / "made"
+    source = directory / "source"
+    made = directory / "made"
     # Build from a copy, because artifacts of earlier builds in the source tree would end up in the wheel.
     for file in source_files(PRODUCT_SOURCES, repository):
         copy = source / file.relative_to(repository)

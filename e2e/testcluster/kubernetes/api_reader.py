@@ -38,7 +38,8 @@ def path_for(arguments: Sequence[str]) -> str | None:
     kind, *names = arguments
     scope = "/namespaces/default"
     if names == ["--all-namespaces"]:
-        names, scope = [], ""
+        names = []
+        scope = ""
     elif names[-2:-1] == ["-n"]:
         names, scope = names[:-2], f"/namespaces/{names[-1]}"
     collection = _COLLECTIONS.get(kind.removesuffix("s"))

@@ -26,7 +26,8 @@ def write_credentials(directory: Path, url: str = API_URL) -> tuple[pki.Authorit
     `url` is the API server address to put in the kubeconfigs.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    authority, front = pki.Authority("curve-box"), pki.Authority("curve-box-front-proxy")
+    authority = pki.Authority("curve-box")
+    front = pki.Authority("curve-box-front-proxy")
     authority.credential.save(directory, "ca")
     front.credential.save(directory, "front-ca")
     service = "kubernetes.default.svc.cluster.local"

@@ -21,8 +21,12 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-MS_RDONLY, MS_REMOUNT, MS_BIND, MS_REC = 1, 32, 4096, 16384
-MS_PRIVATE, MS_SHARED = 1 << 18, 1 << 20
+MS_RDONLY = 1
+MS_REMOUNT = 32
+MS_BIND = 4096
+MS_REC = 16384
+MS_PRIVATE = 1 << 18
+MS_SHARED = 1 << 20
 MNT_DETACH = 2
 SYS_PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}
 RESTART_DELAY = 1.0
@@ -68,7 +72,9 @@ def bind(source: Path, target: Path, *, recursive: bool = False, read_only: bool
 def build_root(config: dict[str, Any]) -> Path:
     """Mount the node's root file system below its data directory, and return its path."""
     data = Path(config["data"])
-    root, upper, work = data / "root", data / "upper", data / "work"
+    root = data / "root"
+    upper = data / "upper"
+    work = data / "work"
     for directory in (root, upper, work):
         directory.mkdir(parents=True, exist_ok=True)
     mount("none", Path("/"), flags=MS_REC | MS_PRIVATE)

@@ -47,7 +47,9 @@ class Election:
     """This pod's part in the election. Expiry is measured locally, so the clocks of the nodes need not agree."""
 
     def __init__(self) -> None:
-        self._version, self._changed_at, self._is_holder = "", 0.0, False
+        self._version = ""
+        self._changed_at = 0.0
+        self._is_holder = False
         self._probed_at = time.monotonic()
         threading.Thread(target=self._probe, daemon=True).start()
 

@@ -36,7 +36,8 @@ def find_users(request: Request, observed: Observed) -> list[str]:
 
 def find_source(request: Request, observed: Observed) -> tuple[Manifest, Manifest]:
     """Return the PVC and its PersistentVolume. Raises NotFound or FailedPrecondition."""
-    claim, source = observed.claim, observed.volume_of(observed.claim)
+    claim = observed.claim
+    source = observed.volume_of(observed.claim)
     if claim is None:
         raise NotFound("cannot migrate a PVC that does not exist", todo="Check its name, and --namespace")
     volume = observed.volumes.get(claim["spec"].get("volumeName", ""))

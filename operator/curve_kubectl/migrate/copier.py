@@ -51,7 +51,8 @@ def _format_share(done: int, total: int) -> str:
 
 def _walk(root: Path) -> Iterator[tuple[Path, os.stat_result]]:
     """Yield the relative path and status of each directory and regular file, with one of a file's hard links."""
-    pending, linked = [Path()], set()
+    pending = [Path()]
+    linked = set()
     while pending:
         directory = pending.pop()
         yield directory, (root / directory).stat()
@@ -135,7 +136,9 @@ def verify_contents(source: Path, target: Path, size: int) -> None:
     Raises:
         Corruption: Files differ. Their copies are truncated, so that the next attempt does not skip them.
     """
-    verifier, different, first = _Verifier(size), 0, ""
+    verifier = _Verifier(size)
+    different = 0
+    first = ""
     for path, status in _walk(source):
         if stat.S_ISDIR(status.st_mode):
             descriptor = os.open(target / path, os.O_RDONLY)
@@ -147,7 +150,8 @@ def verify_contents(source: Path, target: Path, size: int) -> None:
         with (source / path).open("rb") as original, (target / path).open("rb") as copy:
             if not verifier.is_same(original, copy):
                 os.truncate(target / path, 0)
-                different, first = different + 1, first or str(path)
+                different = different + 1
+                first = first or str(path)
     if different:
         raise Corruption(
             f"{different} file(s) differ from their copies, such as {first!r}",
@@ -210,7 +214,8 @@ def _sector_size(device: BinaryIO) -> int:
 def copy_device(source: Path, target: Path) -> str:
     """Copy the device `source` to the beginning of `target`, and return a summary. Raises CurveError or OSError."""
     with source.open("rb") as original, target.open("r+b") as copy:
-        size, available = original.seek(0, os.SEEK_END), copy.seek(0, os.SEEK_END)
+        size = original.seek(0, os.SEEK_END)
+        available = copy.seek(0, os.SEEK_END)
         if size > available:
             raise NoSpace(
                 f"the old device has {size} bytes, but the new one only {available}",

@@ -24,7 +24,8 @@ _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP"
 
 def summarize_claim(claim: Manifest) -> dict[str, Any]:
     """Return a PVC's UID, and the metadata and spec fields that its replacement on another volume inherits."""
-    metadata, spec = claim["metadata"], claim["spec"]
+    metadata = claim["metadata"]
+    spec = claim["spec"]
     annotations = metadata.get("annotations", {})
     return {
         "metadata": {

@@ -174,7 +174,8 @@ class Migrator:
         """
         if step.action in ("wait", "done"):
             return
-        item, client = step.subject, self._client_for(step.subject)
+        item = step.subject
+        client = self._client_for(step.subject)
         if step.action == "create":
             # A missing namespace is an error, unlike a missing object below.
             with suppress(AlreadyExists):

@@ -73,7 +73,8 @@ def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
     ((cluster, _),) = Counter(reply.status.header.cluster_id for reply in voters).most_common(1)
     ours = [reply for reply in voters if reply.status.header.cluster_id == cluster]
     newest = max(ours, key=lambda reply: int(reply.status.raftAppliedIndex))
-    members, statuses = [], {}
+    members = []
+    statuses = {}
     for each in newest.members:
         name = each.name or member_name_from_host(str(urlsplit(each.peerURLs[0]).hostname))
         if not name.startswith(f"{settings.etcd_service}-"):
@@ -119,7 +120,8 @@ async def apply_change(settings: ClusterSettings, observed: ObservedCluster, act
     Raises:
         Unavailable: The request failed. The next status query shows whether it took effect.
     """
-    view, addresses = observed.etcd, [action.address]
+    view = observed.etcd
+    addresses = [action.address]
     if action.step in ("add", "remove"):
         # Try the other voters too. After a late error from a peer's previous address, a member keeps treating that peer
         # as disconnected and rejects the change.

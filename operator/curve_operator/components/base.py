@@ -57,7 +57,8 @@ class PlanContext:
     @property
     def etcd_has_two_voters(self) -> bool:
         """Whether etcd has two voters now or after the next change, in which case the quorum needs both."""
-        change, voters = self.etcd_next.change, [each.name for each in self.membership.voters]
+        change = self.etcd_next.change
+        voters = [each.name for each in self.membership.voters]
         after = len(voters)
         if change is not None:
             after += (change.step == "promote") - (change.step == "remove" and change.member in voters)

@@ -66,7 +66,8 @@ def local_pools_of(slots: Sequence[Slot]) -> list[CreatePool]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    storage, layout = context.settings.storage, context.layout
+    storage = context.settings.storage
+    layout = context.layout
     if not storage.enabled:
         return Progress(True, True)
     slots = [slot for slot in layout.slots if not slot.is_local]

@@ -15,7 +15,8 @@ from curve_operator.planning.metaserver_placement import with_metaservers
 
 def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> ClusterLayout:
     """Return the desired placement of all daemons, taking the existing ones into account."""
-    nodes, taken = observed.nodes, observed.path_conflicts
+    nodes = observed.nodes
+    taken = observed.path_conflicts
     etcd = _initial_etcd_nodes(settings, observed.etcd_nodes())
     layout = compute_layout(
         settings, nodes, observed.existing("chunkserver"), etcd, observed.recorded_in_status("chunkserver"), taken
@@ -32,7 +33,8 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         left.append(work)
     replicated = {slot.name for slot in slots}
     slots += tuple(slot for slot in layout.slots if slot.name not in replicated)
-    metaservers, meta_left = layout.metaservers, None
+    metaservers = layout.metaservers
+    meta_left = None
     if settings.metaserver is not None:
         pool = metaserver.pool_of(settings.metaserver)
         metaservers, meta_left = zone_spread.advance_spread(

@@ -28,7 +28,8 @@ def parse_spec(reader: SpecReader) -> DashboardSettings | None:
 def plan_dashboard(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
     """Plan the dashboard's objects, or their deletion. `plan_secrets` issues its certificate."""
     if settings.dashboard is None:
-        name, secret = names.dashboard_name(settings.name), settings.tls_secret(names.DASHBOARD)
+        name = names.dashboard_name(settings.name)
+        secret = settings.tls_secret(names.DASHBOARD)
         for api, kind, each in (("apps/v1", "Deployment", name), ("v1", "Service", name), ("v1", "Secret", secret)):
             if observed.get(kind, each) is not None:
                 plan.add(Delete(api, kind, each, "the dashboard is disabled"))

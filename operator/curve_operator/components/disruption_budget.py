@@ -82,7 +82,8 @@ def pinned_components(settings: ClusterSettings) -> list[str]:
 
 
 def plan_budget(context: PlanContext, plan: Plan) -> None:
-    settings, observed = context.settings, context.observed
+    settings = context.settings
+    observed = context.observed
     components = pinned_components(settings)
     plan_objects(
         plan, [manifests.disruption_budget(settings, components[0], *compute_budget(context), components)], observed.get
@@ -124,7 +125,8 @@ def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str
 
 def _etcd(context: PlanContext) -> _Availability:
     domains = {each.name: _Domain(each.node, each.name) for each in context.membership.members}
-    down, whole = _down(context, domains), not context.etcd_has_two_voters
+    down = _down(context, domains)
+    whole = not context.etcd_has_two_voters
     return _Availability(domains, down, frozenset(domains[name] for name in down), whole)
 
 
@@ -201,7 +203,8 @@ def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
 
 def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bool:
     """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
-    observed, meta = context.observed, component == "metaserver"
+    observed = context.observed
+    meta = component == "metaserver"
     if observed.mds.known:
         return observed.mds.is_otherwise_healthy(pool)
     if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):

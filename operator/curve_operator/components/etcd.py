@@ -69,7 +69,8 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
 
 def _parse_members_annotation(reader: SpecReader, text: str) -> tuple[tuple[str, str], ...]:
     """Parse the `etcd-members` annotation into (name suffix, node) pairs."""
-    claims, found = reader.spec.etcd.volume_claim is not None, {}
+    claims = reader.spec.etcd.volume_claim is not None
+    found = {}
     for part in filter(None, map(str.strip, text.split(","))):
         match = _MEMBER_ENTRY.fullmatch(part)
         if match is None or claims == bool(match[2]):
@@ -102,7 +103,9 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     """Plan the members' StatefulSets and ConfigMap, and at most one membership change."""
-    settings, observed, membership = context.settings, context.observed, context.membership
+    settings = context.settings
+    observed = context.observed
+    membership = context.membership
     if settings.etcd.external:
         plan.conditions.append(
             ConditionUpdate("EtcdReady", None, "External", f"etcd at {', '.join(settings.etcd.external)}")
@@ -135,7 +138,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     elif change is not None and change.step == "defragment":
         membership = replace(membership, defragmented=context.now)
     plan_objects(plan, [_config_map(settings, membership)], observed.get)
-    token, trust = observed.etcd_token(), _trust(context)
+    token = observed.etcd_token()
+    trust = _trust(context)
     placed = [each for each in membership.members if each.node or not context.etcd.uses_host_paths]
     # Count voters that respond too, because Kubernetes can leave a running pod unready after its node recovers.
     ready = sum(
@@ -188,7 +192,9 @@ def _budget_changes(plan: Plan) -> bool:
 
 def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> None:
     """Set the EtcdReady condition, with recovery instructions if etcd has lost its quorum."""
-    settings, membership, counted = context.settings, context.membership, count(context)
+    settings = context.settings
+    membership = context.membership
+    counted = count(context)
     if confirmation := rosters.confirmation_token(settings, membership):
         waiting = (
             "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "

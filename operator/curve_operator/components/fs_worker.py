@@ -28,7 +28,8 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
 
     Call this after planning the other daemons, because they are updated first.
     """
-    desired, name = settings.metaserver, names.worker_name(settings.name)
+    desired = settings.metaserver
+    name = names.worker_name(settings.name)
     if desired is None and not observed.existing("metaserver"):
         for api, kind in (("apps/v1", "Deployment"), ("v1", "ConfigMap")):
             if observed.get(kind, name) is not None:
@@ -70,7 +71,8 @@ def _configuration(settings: ClusterSettings, desired: MetaserverSettings) -> st
 
 
 def _workload(settings: ClusterSettings, desired: MetaserverSettings, config: str) -> Manifest:
-    name, pods = names.worker_name(settings.name), desired.worker
+    name = names.worker_name(settings.name)
+    pods = desired.worker
     return manifests.render(
         settings,
         "fs-worker.yaml.j2",

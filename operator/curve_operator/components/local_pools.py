@@ -62,10 +62,12 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
 
 def _plan_budget(context: PlanContext, plan: Plan) -> None:
     """Keep a drain from evicting a local chunkserver before the applications, whose unmounts would then hang."""
-    observed, exempt = context.observed, []
+    observed = context.observed
+    exempt = []
     for item in observed.existing(chunkserver.NAME):
         if item.is_local and observed.mds.known:
-            pool, node = observed.mds.pool(item.pool), observed.nodes_by_name.get(item.node)
+            pool = observed.mds.pool(item.pool)
+            node = observed.nodes_by_name.get(item.node)
             # Until the node is cordoned, a volume can be attached at any moment between two reconciles.
             cordoned = node is not None and node.unschedulable
             if pool is None or not pool.volumes or (cordoned and not pool.volumes_attached):
@@ -170,7 +172,8 @@ def _plan_rollout(
     context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
 ) -> None:
     """Plan the StatefulSets, and restart the running chunkservers one node at a time."""
-    observed, rollout = context.observed, _observe_rollout(context, desired, retired)
+    observed = context.observed
+    rollout = _observe_rollout(context, desired, retired)
     blocker = rollout.find_blocker() or blocker
     _report_rollout(plan, rollout, blocker)
     due = rollout.choose_restarts(is_blocked=bool(blocker))
@@ -197,7 +200,8 @@ def _is_running(context: PlanContext, name: str) -> bool:
 def _has_recovered(context: PlanContext, name: str) -> bool:
     """Return whether a restarted chunkserver has been ready for a while, and serves all its copysets."""
     observed = context.observed
-    workload, view = observed.get("StatefulSet", name), observed.view_of(name)
+    workload = observed.get("StatefulSet", name)
+    view = observed.view_of(name)
     if workload is None or not is_rolled_out(workload) or view is None or not view.serving:
         return False
     times = filter(None, map(ready_since, observed.pods_of(name)))
@@ -208,7 +212,8 @@ def _has_recovered(context: PlanContext, name: str) -> bool:
 def _plan_retries(context: PlanContext, plan: Plan, abandoned: Sequence[Slot]) -> None:
     """Recreate the crashing pods of abandoned disks. The kubelet would take up to five minutes to try a new disk."""
     for pod in (pod for slot in abandoned for pod in context.observed.pods_of(slot.name)):
-        metadata, status = pod["metadata"], pod.get("status") or {}
+        metadata = pod["metadata"]
+        status = pod.get("status") or {}
         if not metadata.get("deletionTimestamp") and any(
             each.get("restartCount", 0) >= _SLOW_RESTARTS
             and each.get("state", {}).get("waiting", {}).get("reason") == "CrashLoopBackOff"
@@ -252,7 +257,8 @@ def _report(context: PlanContext, plan: Plan, slots: Sequence[Slot], identities:
 
 def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
     """Return why a local disk or its pool does not serve, or "" if both do."""
-    observed, name = context.observed, slot.disk.pool
+    observed = context.observed
+    name = slot.disk.pool
     pool = observed.mds.pool(name)
     if identity.id in observed.mds.retired and observed.view_of(slot.name) is None:
         return "the disk is retired. Replace or empty it, or remove it from spec"

@@ -28,7 +28,8 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "96Mi"}}
 
 def parse_spec(reader: SpecReader) -> MdsSettings:
     """Parse and validate `spec.mds` and `spec.encryption`."""
-    mds, encryption = reader.spec.mds, reader.spec.encryption
+    mds = reader.spec.mds
+    encryption = reader.spec.encryption
     if mds.http_port == mds.port:
         reader.problems.append(f"mds.port and mds.httpPort are both {mds.port}: give two ports")
     if encryption and not reader.spec.tls.enabled:
@@ -61,7 +62,8 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    settings, observed = context.settings, context.observed
+    settings = context.settings
+    observed = context.observed
     known = {node.name for node in observed.nodes}
     ready = count(context).ready
     done = plan_rollout(

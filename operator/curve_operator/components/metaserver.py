@@ -137,7 +137,8 @@ def pool_of(desired: MetaserverSettings) -> CreatePool:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    desired, layout = context.settings.metaserver, context.layout
+    desired = context.settings.metaserver
+    layout = context.layout
     create = pool_of(desired) if desired else None
     disks = DiskSet(
         "MetaserversRemoved",

@@ -58,7 +58,8 @@ class ReplicaServers:
         )
 
     def objects(self, context: PlanContext, slots: Sequence[Slot]) -> list[Manifest]:
-        settings, cluster_id = self.settings, context.observed.cluster_id
+        settings = self.settings
+        cluster_id = context.observed.cluster_id
         service = manifests.service(settings, self.component, {"data": self.port, "http": self.http_port})
         served = (
             {name for name, each in match_daemon_ids(context.observed).items() if each.id} if self.wipe_devices else ()
@@ -97,7 +98,8 @@ class ReplicaServers:
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
 
     def workload(self, slot: Slot) -> Manifest:
-        settings, role = self.settings, self.component
+        settings = self.settings
+        role = self.component
         labels = names.labels(settings.name, role)
         pool_labels = {**labels, names.LABEL_POOL: split_pool_name(slot.disk.pool)[0]}
         if slot.is_local:
@@ -246,7 +248,8 @@ class ReplicaServers:
         self, context: PlanContext, plan: Plan, slots: Sequence[Slot], desired: PoolSpec, *, mds_serves: bool
     ) -> ConditionUpdate:
         """Plan the creation of a pool once enough daemons have registered, and return its condition."""
-        mds, pool = context.observed.mds, desired.pool
+        mds = context.observed.mds
+        pool = desired.pool
 
         def condition(ok: bool | None, reason: str, text: str) -> ConditionUpdate:
             return ConditionUpdate(desired.condition, ok, reason, text)

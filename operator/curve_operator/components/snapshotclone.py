@@ -36,7 +36,8 @@ _CONFIG_HASH = f"{names.GROUP}/config-hash"
 def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
     """Parse `spec.snapShotClone`, `spec.backup` and `spec.encryption`."""
     section = reader.spec.snap_shot_clone or SnapShotClone()
-    backup, encryption = reader.spec.backup, reader.spec.encryption
+    backup = reader.spec.backup
+    encryption = reader.spec.encryption
     s3 = backup.s3 if backup else None
     if section.port == section.http_port:
         reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
@@ -69,7 +70,8 @@ def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
 
 
 def objects(context: PlanContext) -> list[Manifest]:
-    settings, desired = context.settings, context.settings.snapshotclone
+    settings = context.settings
+    desired = context.settings.snapshotclone
     config = _configuration(settings, desired, context.etcd_endpoints)
     return [
         manifests.service(settings, NAME, _ports(desired)),
@@ -78,7 +80,8 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    observed, desired = context.observed, context.settings.snapshotclone
+    observed = context.observed
+    desired = context.settings.snapshotclone
     gate = "the other daemons must be updated first" if plan.updating or not earlier[mds.NAME].done else ""
     workload = _workload(context, desired)
     done = plan_rollout(
@@ -151,7 +154,8 @@ def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:
 
 
 def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
-    settings, name = context.settings, _name(context.settings)
+    settings = context.settings
+    name = _name(context.settings)
     labels = names.labels(settings.name, NAME)
     return manifests.render(
         settings,

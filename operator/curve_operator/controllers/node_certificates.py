@@ -60,7 +60,8 @@ def requesting_pod(request: Mapping[str, Any], namespace: str) -> tuple[str, str
     Raises:
         PermissionDenied: The requester is not a pod with the node plugin's service account.
     """
-    spec, account = request["spec"], f"system:serviceaccount:{namespace}:{ACCOUNT}"
+    spec = request["spec"]
+    account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
     if spec.get("username") != account:
         raise PermissionDenied(
             f"the request was made by {spec.get('username')}, but only {account} may request node certificates"

@@ -63,7 +63,8 @@ class KubernetesActions:
         await publisher.emit_event(subject, EventText("Normal", "DashboardAction", message))
 
     def _plan(self, action: Action, state: ClusterState) -> _Change:
-        claim, cluster = _find_claim(action, state), self._cluster
+        claim = _find_claim(action, state)
+        cluster = self._cluster
         if claim is not None and action.kind == ActionKind.EXPAND:
             return self._plan_expansion(claim, action.numbers["size"])
         if claim is not None and action.kind == ActionKind.SNAPSHOT:
@@ -97,7 +98,8 @@ class KubernetesActions:
 
     def _plan_restore(self, claim: Volume, action: Action, objects: Kubernetes) -> _Change:
         """Plan a PVC like the claim. Its source is a VolumeSnapshot, which Kubernetes seeks only in its namespace."""
-        original, namespace = _find_record(claim, objects), claim.namespace
+        original = _find_record(claim, objects)
+        namespace = claim.namespace
         if not original.storage_class:
             raise FailedPrecondition(
                 f"cannot restore {claim.name}: it has no StorageClass", todo="Create the new PVC with kubectl"

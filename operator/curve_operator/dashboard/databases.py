@@ -130,7 +130,9 @@ async def _fetch_statements(http: aiohttp.ClientSession, pod: Manifest) -> list[
 
 async def _fetch(http: aiohttp.ClientSession, pod: Manifest, port_name: str, path: str) -> bytes:
     """Return the body of a pod's reply, which is empty after a failure."""
-    status, port, body = pod.get("status") or {}, _find_port(pod, port_name), bytearray()
+    status = pod.get("status") or {}
+    port = _find_port(pod, port_name)
+    body = bytearray()
     # The address of a finished pod may already belong to another tenant's.
     if status.get("phase") != "Running" or not status.get("podIP") or not port:
         return b""

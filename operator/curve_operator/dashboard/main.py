@@ -25,9 +25,11 @@ from curve_storage.telemetry import logs
 
 async def build_app(cluster: ClusterReference, *, actions: bool) -> web.Application:
     """Connect to Kubernetes and to the cluster, and return the dashboard. Its cleanup closes the connections."""
-    config, stack = load_client_config(), AsyncExitStack()
+    config = load_client_config()
+    stack = AsyncExitStack()
     kube = await stack.enter_async_context(connect())
-    source, access = StateSource(kube, cluster.namespace, config), KubernetesAccess(kube, cluster)
+    source = StateSource(kube, cluster.namespace, config)
+    access = KubernetesAccess(kube, cluster)
     stack.push_async_callback(source.close)
     runner = KubernetesActions(kube, access, cluster) if actions else None
     app = create_app(Backend(cluster.name, source.collect, access, runner))

@@ -82,7 +82,8 @@ def load_owner(uid: str) -> Owner:
         raise DiskSetupError(
             f"{OWNER_FILE} is corrupt ({error}): delete the pod's ConfigMap, and the operator recreates it"
         ) from error
-    name, cluster_id = str(known.get("name", "")), str(known.get("clusterId", ""))
+    name = str(known.get("name", ""))
+    cluster_id = str(known.get("clusterId", ""))
     return Owner(uid or str(known.get("uid", "")), name, cluster_id, bool(known.get("served")))
 
 

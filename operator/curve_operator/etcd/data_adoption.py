@@ -48,7 +48,8 @@ def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, maj
         example = "etcd-a=NODE,etcd-3f09c1=NODE,..."
     else:
         find = f"List the PersistentVolumeClaims {names.data_claim(settings.etcd_service + '-*')}"
-        which, example = f"last created before {observed.created:%Y-%m-%d %H:%M:%S}", "etcd-a,etcd-3f09c1,..."
+        which = f"last created before {observed.created:%Y-%m-%d %H:%M:%S}"
+        example = "etcd-a,etcd-3f09c1,..."
     return (
         f"the names of the etcd members of the earlier cluster, because etcd has not found their data. {find}, and "
         f"name the {settings.etcd.count} that were {which} UTC: `kubectl annotate --overwrite "

@@ -69,7 +69,8 @@ def sync_members(context: EtcdContext) -> MemberList:
 
     It has no members if etcd is external, or while no node can hold the initial members.
     """
-    settings, observed = context.settings, context.observed
+    settings = context.settings
+    observed = context.observed
     if settings.etcd.external:
         return MemberList()
     membership = rosters.load_or_rebuild(settings, observed)
@@ -110,7 +111,8 @@ def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
     if not members:
         nodes = context.layout.etcd_nodes if context.uses_host_paths else ("",) * settings.etcd.count
         members = [Member(settings.etcd_member(index), node, "new") for index, node in enumerate(nodes)]
-    annotation_digest, old = rosters.annotation_hash(settings), list(before.former)
+    annotation_digest = rosters.annotation_hash(settings)
+    old = list(before.former)
     if annotation_digest and annotation_digest != before.told:
         old += [FormerMember(each.name, each.node, context.now, kept=True) for each in before.members]
     former = tuple(one for one in old if all(one.name != each.name for each in members))
@@ -157,7 +159,9 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     Downtime does not count while etcd has no quorum, so that after a power failure every member gets the full timeout
     to return.
     """
-    view, node, ready = context.observed.etcd, context.node_of(member), context.is_ready(member)
+    view = context.observed.etcd
+    node = context.node_of(member)
+    ready = context.is_ready(member)
     if ready and not view.known:
         member = replace(member, start="")
     others = all(context.is_alive(each) for each in membership.members if each is not member)
@@ -198,7 +202,8 @@ def _former_members(context: EtcdContext, membership: MemberList) -> tuple[Forme
 
     An etcd StatefulSet that is not in the member list is added, so that it is stopped and its data is kept.
     """
-    observed, found = context.observed, []
+    observed = context.observed
+    found = []
     for each in membership.former:
         job = (observed.get("Job", rosters.wipe_job_name(each.name)) or {}).get("status") or {}
         unknown = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER

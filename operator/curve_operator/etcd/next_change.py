@@ -42,7 +42,9 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
 
     `membership` is the result of `member_sync.sync_members`.
     """
-    view, count, voters = context.observed.etcd, context.settings.etcd.count, membership.voters
+    view = context.observed.etcd
+    count = context.settings.etcd.count
+    voters = membership.voters
     if not view.known:
         changes = len(voters) != count and membership.lost_since is None
         return NextChange(
@@ -71,10 +73,8 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             )
             if member.start or member.name not in view.statuses:
                 return NextChange(waiting=waiting)
-            address, reason = (
-                _request_address(context, membership),
-                f"{member.name} is running and can vote once it has caught up",
-            )
+            address = _request_address(context, membership)
+            reason = f"{member.name} is running and can vote once it has caught up"
             return NextChange(ChangeEtcd("promote", address, member.name, _id(context, member), reason), waiting)
     if waits:
         return NextChange(waiting="; ".join(waits))
@@ -88,7 +88,8 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
 
 def _deadline(context: EtcdContext, member: Member) -> datetime:
     """Return the time at which a member that is down, or has not joined, counts as lost."""
-    timeout, node = timedelta(seconds=context.settings.etcd.replace_after), context.node_of(member)
+    timeout = timedelta(seconds=context.settings.etcd.replace_after)
+    node = context.node_of(member)
     if member.cordoned if member.votes else member.name in context.observed.etcd.statuses:
         timeout = max(timeout, MAINTENANCE_TIMEOUT)
     elif (member.start or not member.votes) and (node.ready if node else not context.uses_host_paths):
@@ -127,7 +128,9 @@ def _removal_blocker(context: EtcdContext, membership: MemberList, member: Membe
 
 def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange | None:
     """Return the change that corrects the number or placement of the members, all of which are healthy."""
-    observed, count, voters = context.observed, context.settings.etcd.count, membership.voters
+    observed = context.observed
+    count = context.settings.etcd.count
+    voters = membership.voters
     nodes = [each.node for each in voters]
     if len(voters) < count:
         if context.uses_host_paths and not context.placement.usable:
@@ -180,7 +183,8 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
         default=None,
     )
     if member is not None:
-        status, reason = view.statuses[member.name], f"most of the database of {member.name} is unused"
+        status = view.statuses[member.name]
+        reason = f"most of the database of {member.name} is unused"
         waiting = "etcd to be defragmented, because its database is full" if full else ""
         if membership.defragmented and context.now - membership.defragmented < DEFRAGMENT_INTERVAL / (
             10 if full else 1
@@ -191,7 +195,8 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
         return NextChange(ChangeEtcd("defragment", status.address, member.name, _id(context, member), reason), waiting)
     if not full:
         return NextChange()
-    size, quota = max(status.size for status in view.statuses.values()), context.settings.etcd.quota
+    size = max(status.size for status in view.statuses.values())
+    quota = context.settings.etcd.quota
     if size < 0.95 * quota:
         return _disarm(context, membership, full[0], NOSPACE, "etcd has free space again")
     used = f"{format_size(size)} of {format_size(quota)}"
@@ -208,7 +213,8 @@ def _add(context: EtcdContext, membership: MemberList, reason: str) -> NextChang
 
 
 def _remove(context: EtcdContext, membership: MemberList, member: Member, why: str) -> NextChange:
-    reason, status = f"{member.name} {why}", context.observed.etcd.statuses.get(member.name)
+    reason = f"{member.name} {why}"
+    status = context.observed.etcd.statuses.get(member.name)
     waiting = f"{member.name} to leave etcd, because it {why}"
     # Removing the leader would stall all requests until an election.
     if status and status.is_leader:

@@ -84,7 +84,9 @@ class KubeClient:
             keep: Reduces each object to the fields that the caller needs, which saves memory.
         """
         items: list[Manifest] = []
-        token, limit, path = "", PAGE_SIZE, _path(api, kind, namespace)
+        token = ""
+        limit = PAGE_SIZE
+        path = _path(api, kind, namespace)
         while True:
             query = {"limit": str(limit)}
             if selector:

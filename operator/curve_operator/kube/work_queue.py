@@ -97,7 +97,8 @@ class WorkQueue:
 
     async def _work(self, key: tuple[str, str], wake: asyncio.Event) -> None:
         namespace, name = key
-        wait, backoff = 0.0, Backoff(2.0, MAX_BACKOFF)
+        wait = 0.0
+        backoff = Backoff(2.0, MAX_BACKOFF)
         while True:
             woken = await _wait_for_wake(wait, wake) if wait else True
             if woken:

@@ -316,7 +316,8 @@ class ObservedCluster(ObservedResource):
         Once the pool exists, the ID in the status is final. Until then the latest ID from the MDS wins, because etcd
         may start empty on the wrong nodes before it is pointed to its data.
         """
-        first, now = str(self.status.get("clusterId") or ""), self.mds_view.cluster_id
+        first = str(self.status.get("clusterId") or "")
+        now = self.mds_view.cluster_id
         return first or now if self.status.get("poolCreated") else now or first
 
     @property
@@ -394,7 +395,8 @@ class ObservedCluster(ObservedResource):
         """
         why = ""
         for pod in pods:
-            name, on = pod["metadata"]["name"], (pod.get("spec") or {}).get("nodeName")
+            name = pod["metadata"]["name"]
+            on = (pod.get("spec") or {}).get("nodeName")
             node = self.nodes_by_name.get(str(on))
             if not on or ready_since(pod):
                 return ""
@@ -428,7 +430,8 @@ def is_local(item: Manifest) -> bool:
 def host_path(workload: Manifest) -> tuple[str, str] | None:
     """Return the node and the directory or device of a daemon's data, or None if it has no data on a node."""
     annotations = workload["metadata"].get("annotations") or {}
-    node, path = annotations.get(names.ANNOTATION_NODE, ""), annotations.get(names.ANNOTATION_PATH, "")
+    node = annotations.get(names.ANNOTATION_NODE, "")
+    path = annotations.get(names.ANNOTATION_PATH, "")
     # etcd members have no path annotation.
     if node and not path:
         volumes = ((workload["spec"].get("template") or {}).get("spec") or {}).get("volumes") or []
@@ -470,7 +473,8 @@ def is_restarting(workload: Manifest) -> bool:
 
 def is_stuck_on_old_revision(pod: Manifest, workload: Manifest) -> bool:
     """Return whether the pod is not ready and does not use the workload's latest template."""
-    status, metadata = workload.get("status") or {}, pod["metadata"]
+    status = workload.get("status") or {}
+    metadata = pod["metadata"]
     revision = (metadata.get("labels") or {}).get("controller-revision-hash")
     return (
         int(status.get("observedGeneration") or 0) >= int(workload["metadata"].get("generation") or 0)

@@ -252,9 +252,11 @@ def claim_slots(
     """
     slots = []
     for claim_set in claim_sets:
-        percent, pool = 0, names.META_POOL
+        percent = 0
+        pool = names.META_POOL
         if isinstance(claim_set, ChunkserverClaimSet):
-            percent, pool = claim_set.percentage, claim_set.pool or DEFAULT_POOL
+            percent = claim_set.percentage
+            pool = claim_set.pool or DEFAULT_POOL
         zones = list(dict.fromkeys(claim_set.zones or [""]))
         claim = {
             "accessModes": ["ReadWriteOnce"],
@@ -372,6 +374,7 @@ def _etcd_nodes(
     chosen = dict(now)
     for index in range(settings.etcd.count):
         if index not in chosen:
-            load, in_zone = Counter(chosen.values()), Counter(zones.get(name) for name in chosen.values())
+            load = Counter(chosen.values())
+            in_zone = Counter(zones.get(name) for name in chosen.values())
             chosen[index] = min(candidates, key=lambda name: (load[name], in_zone[zones.get(name)]))
     return tuple(chosen[index] for index in range(settings.etcd.count))

@@ -43,7 +43,8 @@ def plan_mds_spread(
     available_since = latest_arrival(free, observed.objects.values(), now)
     movable = []
     for pod in pods:
-        metadata, node = pod["metadata"], (pod.get("spec") or {}).get("nodeName")
+        metadata = pod["metadata"]
+        node = (pod.get("spec") or {}).get("nodeName")
         crowded = node and on[node] > 1 and metadata["name"] != observed.mds.leader
         if crowded and may_move(metadata, settings.mds.pods, available_since, now):
             movable.append(metadata)
@@ -72,7 +73,8 @@ def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: date
 
     Kubernetes does not record when a cordon or taint was removed, so a new daemon serves as evidence of that.
     """
-    times, node_names = [node.ready_since for node in nodes], {node.name for node in nodes}
+    times = [node.ready_since for node in nodes]
+    node_names = {node.name for node in nodes}
     for item in daemons:
         metadata = item["metadata"]
         if (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE) in node_names and metadata.get(

@@ -30,7 +30,9 @@ class _Location(NamedTuple):
 
 def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed: ObservedCluster) -> ClusterLayout:
     """Choose the nodes or PVCs of the metaservers, and return the cluster's layout with them added."""
-    desired, existing, known = settings.metaserver, observed.existing("metaserver"), observed.nodes_by_name
+    desired = settings.metaserver
+    existing = observed.existing("metaserver")
+    known = observed.nodes_by_name
     if desired is None:
         return replace(layout, metaservers_removed=tuple(existing))
     if desired.claim_sets:
@@ -93,7 +95,8 @@ def _chunkserver_locations(layout: ClusterLayout) -> list[_Location]:
 
 def _existing_slots(observed: ObservedCluster) -> list[Slot]:
     """Return the existing metaservers, including those whose StatefulSet was deleted, best ones to keep first."""
-    known, before = observed.nodes_by_name, status_entries(observed)
+    known = observed.nodes_by_name
+    before = status_entries(observed)
     remembered = [item for item in observed.recorded_in_status("metaserver") if item.node in known]
     joins = {item.name: item.target_zone for item in remembered}
 
@@ -152,7 +155,8 @@ def _next_location(
 
     A server gets a second metaserver only if the pool has more replicas than zones.
     """
-    zones, nodes = Counter(_zone(slot, own) for slot in slots), Counter(slot.node for slot in slots)
+    zones = Counter(_zone(slot, own) for slot in slots)
+    nodes = Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
     free = [location for location in locations if location.server not in servers and not nodes[location.server]]
     if not free and len(slots) < desired.replicas and len(zones) >= desired.zones:

@@ -25,7 +25,8 @@ def plan_objects(plan: Plan, desired: Sequence[dict[str, Any]], live: Callable[[
     `live` returns the live object for a kind and name.
     """
     for manifest in desired:
-        kind, name = manifest["kind"], manifest["metadata"]["name"]
+        kind = manifest["kind"]
+        name = manifest["metadata"]["name"]
         present = live(kind, name)
         if present is None:
             plan.add(Apply(manifest, f"{kind} {name} does not exist yet"))

@@ -78,7 +78,8 @@ def plan_scale_in(observed: ObservedCluster, disks: DiskSet, now: datetime, plan
 
 def mds_untrusted_reason(observed: ObservedCluster) -> str:
     """Return why the MDS's state cannot be used to drain or move disks now, or "" if it can."""
-    mds, status = observed.mds, observed.status
+    mds = observed.mds
+    status = observed.status
     if observed.deleting:
         return "the cluster is being deleted"
     if not mds.known:
@@ -101,7 +102,10 @@ class _ScaleInPlanner:
     """The state of planning one component's scale-in during one reconcile."""
 
     def __init__(self, observed: ObservedCluster, disks: DiskSet, now: datetime, plan: Plan) -> None:
-        self._observed, self._disks, self._now, self._plan = observed, disks, now, plan
+        self._observed = observed
+        self._disks = disks
+        self._now = now
+        self._plan = plan
         self._identities = match_daemon_ids(observed)
         self._recorded = status_entries(observed)
         self._views = {item.id: item for item in observed.mds.chunkservers}
@@ -117,7 +121,8 @@ class _ScaleInPlanner:
             for daemon_id in sorted(marks & desired):
                 marks.discard(daemon_id)
                 view = self._views.get(daemon_id)
-                left, why = tuple(sorted(marks)), "the disk is back in spec"
+                left = tuple(sorted(marks))
+                why = "the disk is back in spec"
                 self._plan.add(SetAdminState(daemon_id, "active" if view and view.draining else "", name, left, why))
             for daemon_id in self._identity(name).replaces:
                 view = self._views.get(daemon_id)
@@ -132,7 +137,8 @@ class _ScaleInPlanner:
 
         The data stays on a node's disk. A PVC is deleted, but only if the MDS has retired its daemon.
         """
-        identity, workload = self._identity(item.name), self._observed.get("StatefulSet", item.name)
+        identity = self._identity(item.name)
+        workload = self._observed.get("StatefulSet", item.name)
         assert workload is not None
         if identity.replaces:
             return False

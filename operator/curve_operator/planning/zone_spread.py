@@ -21,7 +21,10 @@ from curve_operator.model.placement import ClusterLayout, Slot, SpreadProgress
 from curve_operator.planning.scale_in import mds_untrusted_reason, space_shortage
 
 CONDITION = "ZonesSpread"
-MOVING, WAITING, NO_ROOM, TOO_FEW = "Moving", "Waiting", "InsufficientSpace", "TooFewNodes"
+MOVING = "Moving"
+WAITING = "Waiting"
+NO_ROOM = "InsufficientSpace"
+TOO_FEW = "TooFewNodes"
 _FROZEN = "the cluster is paused or its spec is invalid"
 
 

@@ -32,7 +32,8 @@ async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> 
     Raises:
         PermissionDenied: None is accessible. An empty result would mean all namespaces.
     """
-    found, refusal = [], None
+    found = []
+    refusal = None
     for namespace in namespaces:
         try:
             await kube.list_custom(names.KIND, namespace)

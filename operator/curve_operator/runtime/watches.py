@@ -72,7 +72,8 @@ def registry(wake: Wake, wake_owner: Wake) -> kopf.OperatorRegistry:
         @kopf.on.event(group, version, plural, registry=found, id=f"owned-{plural}", labels=ours)
         async def owned(namespace: str | None, labels: Mapping[str, str], plural: str = plural, **_: Any) -> None:
             WATCH_EVENTS.labels(plural).inc()
-            application, instance = labels.get(names.LABEL_NAME), labels.get(names.LABEL_INSTANCE)
+            application = labels.get(names.LABEL_NAME)
+            instance = labels.get(names.LABEL_INSTANCE)
             if namespace and instance and application == names.APPLICATION:
                 wake_owner(names.KIND, namespace, instance)
             elif namespace and instance and application == names.STORE_APPLICATION:

@@ -99,7 +99,8 @@ def _health_event(subject: str, before: Status, after: Status) -> EventText | No
         return EventText("Normal", f"{subject}Healthy", after["message"]) if recovered else None
     if new == "Unknown":
         return None
-    earlier, failing = _failing_components(before), _failing_components(after)
+    earlier = _failing_components(before)
+    failing = _failing_components(after)
     cause = next(iter(failing), None)
     # With unchanged health, report only a more fundamental failure. If no component was failing before, the pod's
     # readiness has merely caught up with what the MDS had already reported.

@@ -46,7 +46,8 @@ def error_status(model: type[S], resource: Mapping[str, Any], error: Exception, 
     before = model.model_validate(resource.get("status") or {})
     generation = int(resource["metadata"].get("generation") or 0)
     if isinstance(error, CurveError):
-        reason, text = "LookFailed", str(error)
+        reason = "LookFailed"
+        text = str(error)
     else:
         reason = "InternalError"
         text = (

@@ -37,14 +37,16 @@ class _SuspendedCoroutine:
             awaited._asyncio_future_blocking = False
 
     def send(self, value: None) -> Any:
-        awaited, self._awaited = self._awaited, None
+        awaited = self._awaited
+        self._awaited = None
         if awaited is None or awaited.done():
             return self._work.send(None)
         awaited._asyncio_future_blocking = True
         return awaited
 
     def throw(self, error: BaseException) -> Any:
-        awaited, self._awaited = self._awaited, None
+        awaited = self._awaited
+        self._awaited = None
         if awaited is not None and awaited.cancel():
             self._awaited = awaited
             # As in a normal task, the cancellation reaches the coroutine through the future that it awaits.

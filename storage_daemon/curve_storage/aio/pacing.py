@@ -54,7 +54,8 @@ def split_pairs(pairs: Mapping[str, bytes], max_bytes: int, max_pairs: int | Non
     for key, value in pairs.items():
         if part and (len(part) == max_pairs or size + len(key) + len(value) > max_bytes):
             yield part
-            part, size = {}, 0
+            part = {}
+            size = 0
         part[key] = value
         size += len(key) + len(value)
     if part:

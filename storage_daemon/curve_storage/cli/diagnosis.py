@@ -97,7 +97,8 @@ def _measure_repeatedly(collect: Callable[[], ClusterState], seconds: float) -> 
         raise Unavailable(f"cannot read the metrics of any daemon: {reason}")
     while True:
         time.sleep(seconds)
-        before, state = state, collect()
+        before = state
+        state = collect()
         yield measure(before, state)
 
 

@@ -43,9 +43,11 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
-        name, out = field.name, _value(field, value)
+        name = field.name
+        out = _value(field, value)
         if name.endswith("_ms") and name != "stall_ms":
-            name, out = name.removesuffix("_ms"), format_timestamp(int(value))
+            name = name.removesuffix("_ms")
+            out = format_timestamp(int(value))
         result[name] = out
     return result
 

@@ -22,7 +22,8 @@ _POLL_INTERVAL = 0.5
 
 async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
     """Download an etcd snapshot through the MDS and write it to `file`. Raise CurveError or OSError on failure."""
-    backup_id, offset = secrets.randbits(64), 0
+    backup_id = secrets.randbits(64)
+    offset = 0
     while (piece := await mds.metadata.Backup(pb.BackupRequest(id=backup_id, offset=offset))).data:
         file.write(piece.data)
         offset += len(piece.data)

@@ -69,7 +69,8 @@ class ReachabilityReporter:
 
         `reached` lists the members that have just replied and named the leader.
         """
-        now, leader = self._clock.monotonic(), copyset.leader
+        now = self._clock.monotonic()
+        leader = copyset.leader
         unreachable_seconds = self._health.unreachable_seconds(copyset.members.get(leader, ""))
         if (
             leader in reached

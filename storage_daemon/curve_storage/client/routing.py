@@ -126,7 +126,8 @@ class Router:
             members = {m.chunkserver_id: m.address for m in copyset.members if m.address}
             if not members:
                 continue
-            before, route.members = route.members, members
+            before = route.members
+            route.members = members
             if route.leader not in members:
                 route.leader = copyset.leader if copyset.leader in members else 0
             for member_id, address in members.items():
@@ -167,7 +168,9 @@ class Router:
             if not route.members:
                 await asyncio.wait({refresh})
         members = self._query_all(route, pool)
-        pending, reached, named = set(members), set[int](), False
+        pending = set(members)
+        reached = set[int]()
+        named = False
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             reached.update(members[task] for task in done if task.result() is not None)
@@ -207,7 +210,9 @@ class Router:
             if reply is None or reply.leader not in route.members or reply.term < route.term:
                 continue
             # A term has at most one leader, so replies with the same term cannot conflict.
-            route.term, route.leader, adopted = reply.term, reply.leader, True
+            route.term = reply.term
+            route.leader = reply.leader
+            adopted = True
         return adopted
 
     async def _refresh(self, route: Route, pool: ChannelPool) -> None:

@@ -237,8 +237,11 @@ class EtcdElection:
     async def _renew(self, lease: EtcdLease) -> None:
         """Renew the lease three times per duration, and check after every second renewal that our key exists."""
         clock = self._clock
-        min_timeout, max_timeout = lease.ttl / 5, lease.ttl / 2
-        interval, attempt, renewed = lease.ttl / 3, min_timeout, 0
+        min_timeout = lease.ttl / 5
+        max_timeout = lease.ttl / 2
+        interval = lease.ttl / 3
+        attempt = min_timeout
+        renewed = 0
         while True:
             now = clock.monotonic()
             await asyncio.sleep(
@@ -254,12 +257,14 @@ class EtcdElection:
                 log.info("failed to renew the etcd election lease; will retry", name=self._name, error=str(error))
                 # Start with a short timeout, to move away from a dead etcd member quickly. Then increase it, because
                 # short timeouts never succeed if all members are slow.
-                interval, attempt = min(0.1, lease.ttl / 10), min(max_timeout, 2 * attempt)
+                interval = min(0.1, lease.ttl / 10)
+                attempt = min(max_timeout, 2 * attempt)
                 continue
             if ttl <= 0:
                 self.abandon("the lease has expired")
                 return
-            interval, attempt = lease.ttl / 3, min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
+            interval = lease.ttl / 3
+            attempt = min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
             renewed += 1
             resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
             if (resumed or not renewed % 2) and (self._checking is None or self._checking.done()):
@@ -287,7 +292,8 @@ class EtcdElection:
         # A reply that is already out of date must not postpone the moment at which this candidate gives up.
         if deadline <= now:
             return False
-        doubted, self._deadline = now - self._deadline, max(self._deadline, deadline)
+        doubted = now - self._deadline
+        self._deadline = max(self._deadline, deadline)
         if doubted < 0 or not self._leading:
             return False
         log.warning(

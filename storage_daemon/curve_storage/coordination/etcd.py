@@ -98,7 +98,8 @@ class EtcdClient:
     async def close(self) -> None:
         self._closed = True
         self._renewals.close()
-        members, self._members = self._members, [None] * len(self._targets)
+        members = self._members
+        self._members = [None] * len(self._targets)
         for member in members:
             if member is not None:
                 await member.channel.close()
@@ -346,14 +347,14 @@ class EtcdClient:
                 _failures.inc()
                 unsent = "failed to connect" in (raised.details() or "").lower()
             except Unavailable as raised:
-                error, retryable, unsent = raised, True, False
+                error = raised
+                retryable = True
+                unsent = False
             # The channel was closed during the call.
             except aio.UsageError as raised:
-                error, retryable, unsent = (
-                    Unavailable(str(raised), where=f"etcd {stubs.address}"),
-                    not self._closed,
-                    True,
-                )
+                error = Unavailable(str(raised), where=f"etcd {stubs.address}")
+                retryable = not self._closed
+                unsent = True
             if not retryable:
                 raise error
             if not repeatable and not unsent:

@@ -72,7 +72,9 @@ class FencedStore:
         guard = election.guard
         term = election.term
         if term != self._term:
-            self._term, self._slots, self._newest = term, {}, (0, 0)
+            self._term = term
+            self._slots = {}
+            self._newest = (0, 0)
         self._count += 1
         commit_id = b"%d.%d" % (term, self._count)
         key = election.commit_key(slot)

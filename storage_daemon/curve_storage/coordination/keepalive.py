@@ -47,6 +47,7 @@ class KeepAliveStream:
             raise Unavailable(f"etcd did not confirm the lease renewal within {timeout:.1f} s") from error
 
     def close(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             stream.cancel()

@@ -22,7 +22,8 @@ from curve_storage.errors import Corruption, Unavailable
 _TIMEOUT_SECONDS = 1800.0
 """Seconds allowed for transferring a whole snapshot."""
 _DIGEST_SIZE = 32
-_MAGIC, _VERSION = 0xED0CDAED, 2
+_MAGIC = 0xED0CDAED
+_VERSION = 2
 # Page header: ID, flags, element count, overflow pages.
 _PAGE = struct.Struct("<QHHI")
 # Meta page: magic, version, page size, flags, root, sequence, free list, pages, transaction, checksum.
@@ -33,7 +34,8 @@ _BRANCH_ELEMENT = struct.Struct("<IIQ")
 _LEAF_ELEMENT = struct.Struct("<IIII")
 # Bucket: root page (0 if its only page follows inline), sequence.
 _BUCKET = struct.Struct("<QQ")
-_BRANCH, _LEAF = 1, 2
+_BRANCH = 1
+_LEAF = 2
 _REVISION_KEY_SIZE = 17
 """The size in bytes of a revision key in etcd's bbolt database. The key of a deletion is one byte longer."""
 _MAX_TREE_DEPTH = 32

@@ -36,7 +36,8 @@ async def replay(
         Aborted: etcd has compacted the revision.
         Unavailable: The member failed, or sent nothing for `timeout` seconds. The next request uses another member.
     """
-    full, position = client.full_key(prefix), client.current
+    full = client.full_key(prefix)
+    position = client.current
     member = client.member(position)
     create = rpc.WatchCreateRequest(key=full, range_end=prefix_end(full), start_revision=start_revision)
     stream = member.watch.Watch(metadata=METADATA)

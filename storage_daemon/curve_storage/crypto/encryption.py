@@ -105,7 +105,8 @@ class Sealer:
             NewerVersion: It has a newer format.
             WrongKey: The keyring lacks its key, or it is plain and that is not allowed.
         """
-        body, checksum = envelope[:-CHECKSUM_BYTES], envelope[-CHECKSUM_BYTES:]
+        body = envelope[:-CHECKSUM_BYTES]
+        checksum = envelope[-CHECKSUM_BYTES:]
         if len(body) < _HEADER.size or not body.startswith(MAGIC) or hashlib.sha256(body).digest() != checksum:
             raise Corruption("the checksum does not match")
         _, version, padded, fingerprint, salt = _HEADER.unpack_from(body)

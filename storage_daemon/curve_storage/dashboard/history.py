@@ -25,7 +25,9 @@ class _Ring:
     """The latest `length` rows of `width` 32-bit floats. Each row is the average of `step` seconds."""
 
     def __init__(self, step: int, length: int, width: int) -> None:
-        self._step, self._length, self._width = step, length, width
+        self._step = step
+        self._length = length
+        self._width = width
         self._values = array("f", [math.nan]) * (length * width)
         self._counts = [0] * width
         self._first = self._last = -1
@@ -34,7 +36,8 @@ class _Ring:
         first, last = int(start // self._step), int(end // self._step)
         # This is the first row, or the clock was set back.
         if self._first < 0 or last < self._last:
-            self._first, self._last = last, last - 1
+            self._first = last
+            self._last = last - 1
         if last == self._last:
             self._merge(row)
         for slot in range(max(self._last, last - self._length) + 1, last + 1):
@@ -44,7 +47,8 @@ class _Ring:
     def _merge(self, row: Sequence[float | None]) -> None:
         offset = self._last % self._length * self._width
         for column, value in enumerate(row):
-            count, index = self._counts[column], offset + column
+            count = self._counts[column]
+            index = offset + column
             if value is not None:
                 self._values[index] = (self._values[index] * count + value) / (count + 1) if count else value
                 self._counts[column] += 1

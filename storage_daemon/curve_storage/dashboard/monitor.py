@@ -80,7 +80,8 @@ class Monitor:
 
     async def run(self) -> None:
         while True:
-            started, cpu_before = time.monotonic(), time.process_time()
+            started = time.monotonic()
+            cpu_before = time.process_time()
             await self.refresh()
             # A large cluster is read less often, so that at least half of the time remains for requests.
             await asyncio.sleep(max(started + INTERVAL_SECONDS - time.monotonic(), time.process_time() - cpu_before))
@@ -120,12 +121,16 @@ class Monitor:
             causes = await asyncio.to_thread(fold, findings)
             await self._record_claims(state, rates)
             self._record(state, rates, causes)
-            self.before, self.state, self.rates = before, state, rates
-            self.findings, self.causes = findings, causes
+            self.before = before
+            self.state = state
+            self.rates = rates
+            self.findings = findings
+            self.causes = causes
         except Exception as error:
             _log.exception("failed to collect the cluster's state; the dashboard shows older data")
             self.outage = f"cannot collect the cluster's state: {str(error) or type(error).__name__}"
-        self._is_paused, self._protection = False, None
+        self._is_paused = False
+        self._protection = None
         self.attempted.set()
         self._updated.set()
         self._updated.clear()

@@ -222,7 +222,8 @@ def _filesystems(view: View, query: Query) -> Data:
 
 
 def _protection(view: View, query: Query) -> Data:
-    state, text = view.state, query.get("q", "").strip().lower()
+    state = view.state
+    text = query.get("q", "").strip().lower()
     verdict = _choose(query, "verdict", ("all", *VERDICTS))
     rows = [row for row in view.get_protection() if text in row.name.lower()]
     counts = Counter(row.verdict for row in rows)

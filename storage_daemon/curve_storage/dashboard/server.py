@@ -301,7 +301,8 @@ class _Handlers:
     async def act(self, request: web.Request) -> web.Response:
         """Show the form of an action, then its confirmation, and carry it out once it is confirmed."""
         view = await self._authorize(request)
-        runner, kind = self._backend.actions, request.match_info["kind"]
+        runner = self._backend.actions
+        kind = request.match_info["kind"]
         if runner is None or kind not in runner.kinds:
             raise errors.PermissionDenied("this action is not enabled in the dashboard", todo="Use the command line")
         is_post = request.method == "POST"

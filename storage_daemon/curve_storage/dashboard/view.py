@@ -114,7 +114,8 @@ def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterS
     hidden = {volume.name for volume in state.volumes if not volume.belongs_to(namespaces)}
     volumes = [volume for volume in state.volumes if volume.name not in hidden]
     paths = {volume.path for volume in volumes if volume.path}
-    series, ids = {volume.backup_series for volume in volumes} - {""}, {volume.id for volume in volumes}
+    series = {volume.backup_series for volume in volumes} - {""}
+    ids = {volume.id for volume in volumes}
     kubernetes = state.kubernetes or Kubernetes()
     volume_snapshots = [snapshot for snapshot in kubernetes.snapshots if snapshot.namespace in namespaces]
     backup_names = {snapshot.backup_name for snapshot in volume_snapshots}

@@ -85,7 +85,8 @@ def make_finding(
     code: str, subject: str, evidence: str, claims: Iterable[str] = (), *, name: str = "", places: Iterable[str] = ()
 ) -> Finding:
     """Return a finding with the catalog's texts for `code`. `name` is the object that its summary may name."""
-    entry, names = entries()[code], [name] if name else []
+    entry = entries()[code]
+    names = [name] if name else []
     return Finding(
         code=code,
         severity=entry.severity,

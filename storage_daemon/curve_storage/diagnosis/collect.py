@@ -124,7 +124,8 @@ async def _read_volumes(mds: MdsClient, state: ClusterState) -> None:
 
 
 async def _list_entries(mds: MdsClient) -> pb.ListDirectoryReply:
-    listed, request = pb.ListDirectoryReply(), pb.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_ENTRIES)
+    listed = pb.ListDirectoryReply()
+    request = pb.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_ENTRIES)
     while True:
         page = await mds.namespace.ListDirectory(request)
         listed.entries.extend(page.entries)
@@ -137,7 +138,8 @@ async def _read_backups(
     mds: MdsClient, tls: TlsFiles | None, state: ClusterState, previous: ClusterState | None
 ) -> None:
     if previous and 0 <= state.time - previous.backups_time < _BACKUPS_INTERVAL_SECONDS:
-        state.backups, state.backups_time = previous.backups, previous.backups_time
+        state.backups = previous.backups
+        state.backups_time = previous.backups_time
         state.standby_copies = previous.standby_copies
         state.unknown |= {part: why for part, why in previous.unknown.items() if part in ("backups", "standby_copies")}
         return
@@ -146,7 +148,8 @@ async def _read_backups(
     if not located.addresses:
         state.unknown.setdefault("backups", f"{_BACKUP_SERVICE} does not answer, because no instance is running")
         return
-    client, ask = BackupClient(mds, tls), partial(_ask, state, peer=_BACKUP_SERVICE)
+    client = BackupClient(mds, tls)
+    ask = partial(_ask, state, peer=_BACKUP_SERVICE)
     latest = await ask("backups", client.rpc.ListLatest(pb.Empty()), backups_pb2.ListLatestReply())
     state.backups = [convert.backup(each) async for each in cooperatively(latest.backups)]
     if "backups" not in state.unknown:

@@ -150,7 +150,11 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
 
 def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:
     if volume.kind == BLOCK:
-        metric, label, value = "curve_volume_condition", "volume", str(volume.id)
+        metric = "curve_volume_condition"
+        label = "volume"
+        value = str(volume.id)
     else:
-        metric, label, value = "curve_fs_mount_condition", "filesystem", volume.filesystem
+        metric = "curve_fs_mount_condition"
+        label = "filesystem"
+        value = volume.filesystem
     return {scrape.target.node for scrape, series, _ in state.select(metric) if series.labels[label] == value}

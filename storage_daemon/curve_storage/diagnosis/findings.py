@@ -65,5 +65,6 @@ def _check_completeness(state: ClusterState) -> Iterator[Finding]:
         yield make_finding("incomplete", "cluster", f"{', '.join(names)}: {reason}")
     for scrape in state.scrapes:
         if scrape.error:
-            name, place = scrape.target.name, f"node/{scrape.target.node}/{scrape.target.component}".rstrip("/")
+            name = scrape.target.name
+            place = f"node/{scrape.target.node}/{scrape.target.component}".rstrip("/")
             yield make_finding("metrics_unreachable", f"daemon/{name}", scrape.error, name=name, places=[place])

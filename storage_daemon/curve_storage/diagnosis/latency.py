@@ -36,7 +36,8 @@ def divide_latency(state: ClusterState, before: ClusterState, volume: Volume, ra
     else:
         estimates = {"object store": _estimate_store(state, before, volume, rates)}
         rest = "node and metadata"
-    layers, left = {}, load.latency
+    layers = {}
+    left = load.latency
     for name, seconds in estimates.items():
         layers[name] = min(seconds, left)
         left -= layers[name]
@@ -52,7 +53,8 @@ def _estimate_disks(state: ClusterState, before: ClusterState, volume: Volume, r
     for target, labels, change in changes(before, state, "curve_chunkserver_io_seconds_count"):
         if ids.get(target.name) in disks and labels["operation"] in seconds:
             seconds[labels["operation"]] += change.get("curve_chunkserver_io_seconds_sum", 0.0)
-    load, loads = rates.claims[volume.name], [rates.disks[disk] for disk in disks]
+    load = rates.claims[volume.name]
+    loads = [rates.disks[disk] for disk in disks]
     read_share = load.read_iops / (sum(each.read_iops for each in loads) or 1) / load.iops
     write_share = load.write_iops / (sum(each.write_iops for each in loads) or 1) / load.iops
     syncing = min(sum(each.write_iops * (each.sync_latency or 0) for each in loads), seconds["write"])
@@ -81,7 +83,8 @@ def find_slowdowns(state: ClusterState, volume: Volume, rates: Rates, layers: di
 
     They matter only to this PVC, and are therefore not among the findings of the cluster.
     """
-    latency, throttled = sum(layers.values()), layers.get("throttle", 0.0)
+    latency = sum(layers.values())
+    throttled = layers.get("throttle", 0.0)
     if throttled > _THROTTLED_FRACTION * latency:
         limits = [f"{volume.iops_limit} IOPS"] if volume.iops_limit else []
         limits += [f"{format_size(volume.bandwidth_limit)}/s"] if volume.bandwidth_limit else []

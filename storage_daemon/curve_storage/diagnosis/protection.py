@@ -191,10 +191,12 @@ class _Facts:
         points = [_to_point(each, volume) for each in self._volume_snapshots[volume.namespace, volume.claim]]
         points = [each for each in points if not each.is_inherited]
         requests = [each for each in points if each.kind == BACKUP]
-        backups, schedules = self._backups[volume.backup_series], self._schedules.get(volume.name, [])
+        backups = self._backups[volume.backup_series]
+        schedules = self._schedules.get(volume.name, [])
         backup, backup_problem = self._assess_backup(backups, requests, schedules)
         replication, replication_problem = _assess_replication(self._copies.get(volume.id))
-        verification, problem = _assess_verification(backups), backup_problem or replication_problem
+        verification = _assess_verification(backups)
+        problem = backup_problem or replication_problem
         has_copy = backup.time is not None or replication.time is not None
         verdict = UNPROTECTED if not has_copy else AT_RISK if problem else PROTECTED
         if not has_copy and not problem:
@@ -208,7 +210,8 @@ class _Facts:
         if is_blind or "standby_copies" in self._gaps:
             replication = Latest("unknown", replication.time)
         if doubt := self._find_doubt(volume, backups):
-            verdict, problem = UNKNOWN, doubt
+            verdict = UNKNOWN
+            problem = doubt
         return Protection(
             name=volume.name,
             verdict=verdict,

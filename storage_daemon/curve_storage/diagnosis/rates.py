@@ -56,7 +56,8 @@ class _Meter:
         self._sums: dict[str, float] = defaultdict(float)
 
     def add(self, operation: str, rates: Mapping[str, float], histogram: str, transferred: str) -> None:
-        load, count = self.load, rates.get(f"{histogram}_count", 0.0)
+        load = self.load
+        count = rates.get(f"{histogram}_count", 0.0)
         load.iops += count
         # By Little's law, the seconds that requests take per second are the number of requests in progress.
         load.queue_depth += rates.get(f"{histogram}_sum", 0.0)
@@ -91,11 +92,14 @@ class _Meter:
 
     def _quantile(self, buckets: Mapping[float, float], fraction: float) -> float | None:
         """Interpolate within the cumulative buckets, as Prometheus does."""
-        rank, lower, below = fraction * self.load.iops, 0.0, 0.0
+        rank = fraction * self.load.iops
+        lower = 0.0
+        below = 0.0
         for bound, count in sorted(buckets.items()):
             if count >= rank:
                 return lower if math.isinf(bound) else lower + (bound - lower) * (rank - below) / (count - below)
-            lower, below = bound, count
+            lower = bound
+            below = count
         return None
 
 

@@ -40,7 +40,8 @@ def redact_text(text: str, credentials: Iterable[str] = ()) -> str:
     # All searches use the original text, because one replacement could destroy the words that another looks for.
     spans = [(match.end(1), match.end()) for pattern in _SENSITIVE_TEXT for match in pattern.finditer(text)]
     spans += [match.span() for each in credentials for match in re.finditer(re.escape(each), text)]
-    kept, position = [], 0
+    kept = []
+    position = 0
     for start, end in sorted(spans):
         if start >= position:
             kept.append(text[position:start])

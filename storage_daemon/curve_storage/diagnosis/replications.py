@@ -31,7 +31,8 @@ def list_replications(state: ClusterState) -> list[Replication]:
     def by_name(metric: str) -> dict[str, float]:
         return {series.labels["replication"]: value for _, series, value in state.select(metric)}
 
-    ages, intervals = by_name("curve_replication_point_age_seconds"), by_name("curve_replication_interval_seconds")
+    ages = by_name("curve_replication_point_age_seconds")
+    intervals = by_name("curve_replication_interval_seconds")
     found = {series.labels["replication"]: series.labels for _, series, _ in state.select("curve_replication_info")}
     return [
         Replication(name=name, role=labels["role"], phase=labels["phase"], age=ages[name], interval=intervals[name])

@@ -72,7 +72,12 @@ async def _getattr(ops: Operations, request: Request, ino: int, body: memoryview
 
 async def _setattr(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     fields = abi.SETATTR_IN.unpack_from(body)
-    valid, size, mtime, mode, uid, gid = fields[0], fields[3], fields[6], fields[11], fields[13], fields[14]
+    valid = fields[0]
+    size = fields[3]
+    mtime = fields[6]
+    mode = fields[11]
+    uid = fields[13]
+    gid = fields[14]
     requested = Attributes(inode=ino, mode=mode, size=size, uid=uid, gid=gid, time=float(mtime))
     return _attribute_reply(ops, await ops.setattr(request, ino, abi.SetAttr(valid), requested))
 

@@ -17,7 +17,11 @@ FILESYSTEM_TYPE = "fuse.curve"
 SHARED_TYPE = "fuse.curvefs"
 """The file system type of a CurveFS mount."""
 
-_MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
+_MS_RDONLY = 1
+_MS_NOSUID = 2
+_MS_NODEV = 4
+_MS_NOEXEC = 8
+_MS_NOATIME = 1024
 _MNT_DETACH = 2
 _libc = ctypes.CDLL(None, use_errno=True)
 

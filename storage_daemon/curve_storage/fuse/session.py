@@ -210,7 +210,8 @@ class FuseSession:
         """
         if not self._keeps_requests:
             return []
-        self._keeps_requests, self._reply_fd = False, -1
+        self._keeps_requests = False
+        self._reply_fd = -1
         for fuse_request_id in list(self._kept):
             self._keep_withheld(fuse_request_id)
         return [*self._kept_withheld.values(), *self._inherited]
@@ -301,8 +302,10 @@ class FuseSession:
 
     def _read_inherited(self, space: memoryview) -> None:
         """Fill the buffers with the next inherited request, as a read from the kernel would."""
-        request, size = self._inherited.popleft(), len(self._header)
-        head, rest = request[:size], request[size:]
+        request = self._inherited.popleft()
+        size = len(self._header)
+        head = request[:size]
+        rest = request[size:]
         self._header[: len(head)] = head
         space[: len(rest)] = rest
 
@@ -327,8 +330,12 @@ class FuseSession:
 
     def _read_requests(self) -> None:
         """Read and start up to one batch of requests. Pause reading if no buffer is free."""
-        header, pool, read = self._header, self._pool, os.readv
-        now, inflight, ops = self._now, self._inflight, self._ops
+        header = self._header
+        pool = self._pool
+        read = os.readv
+        now = self._now
+        inflight = self._inflight
+        ops = self._ops
         taken = tries = 0
         while taken < _MAX_BATCH:
             space = pool.next_buffer()
@@ -356,7 +363,8 @@ class FuseSession:
                     continue
                 self._end(error)
                 return
-            taken, tries = taken + 1, 0
+            taken = taken + 1
+            tries = 0
             fields: tuple[int, int, int, int] = _in_header(header)
             length, opcode, fuse_request_id, ino = fields
             if is_inherited or fuse_request_id & abi.RESEND_BIT:
@@ -518,7 +526,8 @@ class FuseSession:
 
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
         """Send the kernel the result of a read or write that ran without an asyncio task (the fast path)."""
-        lease, fuse_request_id = fast_request.lease, fast_request.fuse_request_id
+        lease = fast_request.lease
+        fuse_request_id = fast_request.fuse_request_id
         if lease is not None:
             self._release(lease)
         entry = self._inflight.get(fuse_request_id)

@@ -125,7 +125,8 @@ class MdsContext:
 
         These are the clusters whose disks have recently contacted this MDS while it has no chunkservers of its own.
         """
-        now, grace = self.clock.monotonic(), self.config.heartbeat.grace
+        now = self.clock.monotonic()
+        grace = self.config.heartbeat.grace
         if self.tables.chunkservers:
             return []
         return sorted(cluster for cluster, last in self.foreign_clusters.items() if now - last < grace)
@@ -136,7 +137,8 @@ class MdsContext:
         Restored or outdated metadata lacks a copyset that was created later, if all its members were down. Such a
         copyset may hold data. Retired chunkservers and deleted pools are ignored.
         """
-        tables, holders = self.tables, self.monitor.holders
+        tables = self.tables
+        holders = self.monitor.holders
         deleted = {*tables.deleted_pools, *(pool.id for pool in tables.pools.values() if pool.deleting)}
         return sorted(
             key
@@ -288,8 +290,10 @@ class MdsContext:
             Unavailable: That depends on deleted volumes which have not been measured yet.
             FailedPrecondition: There is no such pool.
         """
-        usable, factor = self.pool_capacity(self.require_pool(pool)), self.config.over_provisioning
-        provisioned, freed = self.provisioned_bytes(pool) - inherited, 0
+        usable = self.pool_capacity(self.require_pool(pool))
+        factor = self.config.over_provisioning
+        provisioned = self.provisioned_bytes(pool) - inherited
+        freed = 0
         chosen: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
             # An estimate can be far too high, so it must not cause a purge or a final refusal.

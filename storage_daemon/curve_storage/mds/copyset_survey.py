@@ -75,7 +75,8 @@ def take_at_once(context: MdsContext) -> CopysetSurvey:
 
 def _fill(survey: CopysetSurvey, context: MdsContext) -> Iterator[None]:
     """Classify each copyset that may be unhealthy into `survey`. Yields after every COPYSETS_PER_PART copysets."""
-    tables, monitor = context.tables, context.monitor
+    tables = context.tables
+    monitor = context.monitor
     suspects = sorted(find_suspect_copysets(tables, monitor, context.clock.monotonic()))
     for first in range(0, len(suspects), COPYSETS_PER_PART):
         if first:
@@ -125,7 +126,8 @@ def _add_state(survey: CopysetSurvey, context: MdsContext, group: CopysetView, n
 
 def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView, group: CopysetView) -> None:
     record = context.tables.copysets[group.key]
-    behind, halted = context.monitor.behind(record), context.monitor.halted(record)
+    behind = context.monitor.behind(record)
+    halted = context.monitor.halted(record)
     for member in behind - group.lost - halted:
         if member in view.nodes and view.nodes[member].online:
             survey.behind[member].append(group.key)

@@ -298,7 +298,8 @@ class MdsDaemon:
             self._election.on_resumed = lambda seconds: None
 
     def _end_term(self, reason: str) -> None:
-        term, self._term = self._term, None
+        term = self._term
+        self._term = None
         if term is None:
             return
         term.close()

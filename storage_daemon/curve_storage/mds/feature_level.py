@@ -109,17 +109,20 @@ class FeatureLevelManager:
 
     async def run_once(self) -> None:
         """Update the time for which all daemons have supported the next level, and raise the level when it is due."""
-        context, now = self._context, self._context.clock.monotonic()
+        context = self._context
+        now = self._context.clock.monotonic()
         pending = self.pending_level()
         if pending is None or not self._members():
             return
         if pending.behind:
             if self._checked_at is None or self._elapsed:
                 await self._store(pending.next, 0.0)
-            self._checked_at, self._elapsed = now, 0.0
+            self._checked_at = now
+            self._elapsed = 0.0
             return
         self._elapsed += now - self._checked_at if self._checked_at is not None else self._stored(pending.next)
-        first, self._checked_at = self._checked_at is None, now
+        first = self._checked_at is None
+        self._checked_at = now
         after = context.config.feature_level_delay
         if self._elapsed >= after and not self.is_disabled:
             await self._raise(pending.next)

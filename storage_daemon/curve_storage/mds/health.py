@@ -34,7 +34,9 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
 
-HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
+HEALTHY = "healthy"
+DEGRADED = "degraded"
+UNAVAILABLE = "unavailable"
 NEARLY_FULL = threshold("pool_nearly_full", "percent") / 100
 """The fraction of a pool's raw capacity from which it is reported as nearly full."""
 
@@ -61,7 +63,8 @@ def count_copysets(context: MdsContext, survey: CopysetSurvey | None = None) -> 
 
     `survey` lists the unhealthy copysets. Without it, they are examined now, which blocks the event loop.
     """
-    survey, total = survey or take_at_once(context), len(context.tables.copysets)
+    survey = survey or take_at_once(context)
+    total = len(context.tables.copysets)
     return CopysetCounts(total, max(0, total - survey.not_healthy), max(0, total - survey.not_available))
 
 
@@ -166,7 +169,8 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
 
 
 def _check_space(context: MdsContext) -> Iterable[HealthReason]:
-    tables, reserve = context.tables, context.space_reserve
+    tables = context.tables
+    reserve = context.space_reserve
     blocked = [each for each in map(tables.entries.get, reserve.volumes) if each and not is_local_pool(each.pool)]
     if paths := [tables.path(each) for each in blocked]:
         yield HealthReason(
@@ -180,7 +184,8 @@ def _check_space(context: MdsContext) -> Iterable[HealthReason]:
         total = used = 0
         for member in context.members_of_pool(pool):
             capacity, taken = context.disk_usage(member)
-            total, used = total + capacity, used + taken
+            total = total + capacity
+            used = used + taken
         if total and used / total >= NEARLY_FULL:
             yield HealthReason(
                 "pool_nearly_full",
@@ -191,7 +196,8 @@ def _check_space(context: MdsContext) -> Iterable[HealthReason]:
 
 
 def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
-    keys, tables = context.master_keys, context.tables
+    keys = context.master_keys
+    tables = context.tables
     if keys.error is not None:
         yield HealthReason("keyring_unreadable", str(keys.error))
     volumes = [(entry, key) for entry, key in encrypted_volumes(tables) if not keys.wrapper.find_master(key)]

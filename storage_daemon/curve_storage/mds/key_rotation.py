@@ -53,7 +53,9 @@ class KeyRotation:
 
     async def run_once(self) -> None:
         """Re-encrypt the data keys that still use an old master key, for all file systems and a batch of volumes."""
-        context, tables, keys = self._context, self._context.tables, self._context.master_keys
+        context = self._context
+        tables = self._context.tables
+        keys = self._context.master_keys
         await self.record_active_key()
         for record in list(tables.filesystems.values()):
             if record.data_key is not None and keys.needs_rewrap(tables, record.data_key):
@@ -76,7 +78,8 @@ class KeyRotation:
 
     async def _rewrap(self, volume: int) -> EntryRecord | None:
         """Carry out the first two steps, and return the volume if the third is due."""
-        context, keys = self._context, self._context.master_keys
+        context = self._context
+        keys = self._context.master_keys
         async with context.locks.hold(volume):
             if (entry := context.tables.entries.get(volume)) is None or (key := entry.data_key) is None:
                 return None
@@ -97,13 +100,15 @@ class KeyRotation:
 
         A large volume has chunks in most copysets, so each copyset gets one request for all volumes.
         """
-        context, tables = self._context, self._context.tables
+        context = self._context
+        tables = self._context.tables
         now = context.clock.monotonic()
         available = {key for key, each in tables.copysets.items() if context.monitor.is_available(each, now)}
         records: defaultdict[CopysetKey, dict[int, bytes]] = defaultdict(dict)
         unfinished: set[int] = set()
         async for entry in cooperatively(entries, 5):
-            copysets, record = tables.copysets_with_layers(entry.id), key_records.encode(entry)
+            copysets = tables.copysets_with_layers(entry.id)
+            record = key_records.encode(entry)
             # Otherwise every run would repeat the requests to the other copysets for as long as one is down.
             if not available.issuperset(copysets):
                 unfinished.add(entry.id)

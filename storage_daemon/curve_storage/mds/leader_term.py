@@ -288,7 +288,8 @@ class LeaderTerm:
         """
         with suppress(CurveError):
             await self.version_guard.wait_confirmed(math.inf)
-        pause, cooldown = seconds_to_next_tick(interval, self.context.clock.monotonic()), 0.0
+        pause = seconds_to_next_tick(interval, self.context.clock.monotonic())
+        cooldown = 0.0
         while not self._closed and (self.context.state.refusal is not None) == refused:
             if wake is not None and cooldown <= interval:
                 with suppress(TimeoutError):

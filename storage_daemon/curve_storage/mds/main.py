@@ -67,7 +67,8 @@ async def _serve(config: MdsConfig, path: Path) -> None:
 
 async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:
     """Reload the configuration periodically and apply `etcd.endpoints`, the only key that needs no restart."""
-    last_error, applied = "", b""
+    last_error = ""
+    applied = b""
     while True:
         await asyncio.sleep(REREAD_INTERVAL)
         content = b""

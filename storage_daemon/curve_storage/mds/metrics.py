@@ -202,7 +202,8 @@ def _sample_health(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sampl
 
 
 def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
-    context, tables = term.context, term.context.tables
+    context = term.context
+    tables = term.context.tables
     yield _PROVISIONED.sample(sum(tables.live_bytes.values()))
     yield _SESSIONS.sample(term.sessions.count())
     yield _TRASHED.sample(len(tables.trashed()))
@@ -229,7 +230,8 @@ def _sample_pools(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample
 def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterator[Sample]:
     counts: Counter[tuple[int, OnlineState]] = Counter()
     for disk in view.nodes.values():
-        record, state = context.tables.chunkservers[disk.id], context.monitor.online(disk.id, now)
+        record = context.tables.chunkservers[disk.id]
+        state = context.monitor.online(disk.id, now)
         counts[record.kind, state] += 1
         labels = disk.id, record.machine, record.zone, _KINDS[record.kind]
         capacity, used = context.disk_usage(disk.id)
@@ -280,7 +282,8 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
 
 
 def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
-    context, tables = term.context, term.context.tables
+    context = term.context
+    tables = term.context.tables
     ready = sum(map(tables.count_snapshots, tables.snapshots))
     yield _SNAPSHOTS.sample(ready, "ready")
     yield _SNAPSHOTS.sample(sum(map(len, tables.snapshots.values())) - ready, "hidden")

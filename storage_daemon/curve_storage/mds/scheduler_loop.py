@@ -92,7 +92,8 @@ class SchedulerLoop:
         collecting chunkserver reports.
         """
         context = self._context
-        tables, now = context.tables, context.clock.monotonic()
+        tables = context.tables
+        now = context.clock.monotonic()
         for finished in context.operations.expire(now) + self._cancel_unreachable(now):
             self._log_finished(finished)
         known = [r.id for r in tables.chunkservers.values() if r.admin != RETIRED]
@@ -154,7 +155,8 @@ class SchedulerLoop:
         # The pool has been deleted in the meantime.
         if record is None:
             return False
-        now, wall = context.clock.monotonic(), context.clock.wall()
+        now = context.clock.monotonic()
+        wall = context.clock.wall()
         if not context.operations.add(step, record.epoch, now=now, wall=wall):
             return False
         context.on_event(

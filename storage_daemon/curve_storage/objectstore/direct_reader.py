@@ -159,7 +159,9 @@ class DirectReader:
         if known is None:
             return None
         requests: list[tuple[str, bytes]] = []
-        position, low, high = 0, start - before, end + after
+        position = 0
+        low = start - before
+        high = end + after
         for part in known[1]:
             first, last = max(low, position), min(high, position + part.length)
             if first == low and last == high:
@@ -185,7 +187,8 @@ class DirectReader:
         if len(replies) == 1:
             checksum_before, checksum_after = MARGIN_CHECKSUMS.unpack(replies[0].meta)
             return DirectData(low, replies[0].payload, checksum_before, checksum_after)
-        data, position = SHARED_POOL.take(high - low), 0
+        data = SHARED_POOL.take(high - low)
+        position = 0
         for reply in replies:
             data[position : position + len(reply.payload)] = reply.payload
             position += len(reply.payload)

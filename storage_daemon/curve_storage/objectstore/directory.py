@@ -58,14 +58,16 @@ class DirectoryStore:
 
     def _put(self, path: str, data: memoryview) -> None:
         """Write and sync one file, using few system calls because each one makes this thread compete for the GIL."""
-        directory, new = os.path.dirname(path), False
+        directory = os.path.dirname(path)
+        new = False
         if directory != self.where and directory not in self._known_directories:
             Path(directory).mkdir(mode=0o700, exist_ok=True)
             fsync_directory(self._root)
             self._known_directories.add(directory)
         try:
             try:
-                file, new = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666), True
+                file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+                new = True
             # Do not truncate first: this may be a late retry of a put that was already acknowledged.
             except FileExistsError:
                 file = os.open(path, os.O_WRONLY)

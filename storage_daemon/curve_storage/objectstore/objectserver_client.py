@@ -124,19 +124,22 @@ class ObjectServerClient:
         if self._holder and not self._channels.channel(address_of(self._holder)).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.
-            gone, self._holder = self._holder, ""
+            gone = self._holder
+            self._holder = ""
             await self._channels.drop(address_of(gone))
-        holder, hops, redirected = self._holder, _MAX_HOPS, False
+        holder = self._holder
+        hops = _MAX_HOPS
+        redirected = False
         while True:
-            address, hops = address_of(holder) or self._address, hops - 1
+            address = address_of(holder) or self._address
+            hops = hops - 1
             if self._suspect_holder and not holder:
                 await self._connect_to_service()
-            channel, timeout = self._channels.channel(address), self._timeout
+            channel = self._channels.channel(address)
+            timeout = self._timeout
             relay = asyncio.get_running_loop().time() < self._relay_until
-            connected, meta = (
-                channel.connected,
-                encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay)),
-            )
+            connected = channel.connected
+            meta = encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay))
             pinging = redirected and not connected
             try:
                 # Ping first, so that an unreachable holder does not cost the full timeout.
@@ -169,9 +172,12 @@ class ObjectServerClient:
                     await self._drop_connection(holder, channel)
                 if timed_out or not hops or not (holder or connected):
                     raise
-                holder, redirected = "", False
+                holder = ""
+                redirected = False
             else:
-                self._holder, self._suspect_holder, self._timeout = holder, False, TIMEOUT
+                self._holder = holder
+                self._suspect_holder = False
+                self._timeout = TIMEOUT
                 return reply.payload
 
     async def _connect_to_service(self) -> None:

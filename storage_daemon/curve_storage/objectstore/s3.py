@@ -111,13 +111,16 @@ class S3Store:
 
     def __init__(self, bucket: str, prefix: str, options: Mapping[str, str]) -> None:
         self.where = f"s3://{bucket}/{prefix}"
-        self._bucket, self._prefix, self._options = bucket, prefix, options
+        self._bucket = bucket
+        self._prefix = prefix
+        self._options = options
         self._clients: dict[str, obstore.store.S3Store] = {}
         self._opened_with = dict(options)
         self._bulk_delete = True
         self._large_uploads: _Purpose = "upload_with_wrong_crc"
         self._failed_probes = 0
-        self._uploads, self._downloads = TransferWindow(), TransferWindow()
+        self._uploads = TransferWindow()
+        self._downloads = TransferWindow()
         self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
         with self._errors():

@@ -36,7 +36,9 @@ class TransferWindow:
             self._waiters.append(waiter := loop.create_future())
             await waiter
         self._active += 1
-        alone, allowed, start = self.limit == 1, timeout * self.timeout_factor, loop.time()
+        alone = self.limit == 1
+        allowed = timeout * self.timeout_factor
+        start = loop.time()
         try:
             result = await transfer(allowed)
         except TimeoutError:
@@ -53,7 +55,8 @@ class TransferWindow:
             return result
         finally:
             self._active -= 1
-            waiters, self._waiters = self._waiters, []
+            waiters = self._waiters
+            self._waiters = []
             for waiter in waiters:
                 if not waiter.done():
                     waiter.set_result(None)

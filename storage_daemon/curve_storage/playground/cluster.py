@@ -283,7 +283,8 @@ class Playground:
             keys = str(options.encryption_keys.absolute())
         changes_keys = keys != known.encryption_keys
         if (store, keys) != (known.backup_store, known.encryption_keys):
-            known.backup_store, known.encryption_keys = store, keys
+            known.backup_store = store
+            known.encryption_keys = keys
             if service := known.identity("snapshotclone"):
                 terminate([service])
         known.snapshotclone |= options.snapshotclone or bool(known.backup_store)

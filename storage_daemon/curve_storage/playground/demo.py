@@ -102,7 +102,8 @@ def write_pieces(device: Device, position: int, written: dict[int, bytes]) -> fl
     """
     slowest = 0.0
     for offset in range(position, _CHUNKS * CHUNK_SIZE, CHUNK_SIZE):
-        data, started = os.urandom(_PIECE_SIZE), time.monotonic()
+        data = os.urandom(_PIECE_SIZE)
+        started = time.monotonic()
         device.write(offset, data)
         slowest = max(slowest, time.monotonic() - started)
         written[offset] = data
@@ -232,7 +233,8 @@ class _Demo:
 
     async def _snapshot_and_clone(self, device: Device, pieces: Mapping[int, bytes]) -> None:
         """Take a snapshot, overwrite the volume, and find the earlier data in a clone of the snapshot."""
-        snapshots, report = self._cluster.mds.snapshots, self._reporter
+        snapshots = self._cluster.mds.snapshots
+        report = self._reporter
         report.working("taking a snapshot")
         started = time.monotonic()
         await snapshots.Create(snapshots_pb2.CreateRequest(volumes=[self._volume], name=_SNAPSHOT))

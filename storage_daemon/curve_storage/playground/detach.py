@@ -16,7 +16,8 @@ _UNMOUNT_TIMEOUT = 45.0
 
 async def detach_all(layout: PlaygroundLayout, progress: Callable[[str], None]) -> list[str]:
     """Forcibly unmount and detach everything that the volume host serves, and return a message for each failure."""
-    host, list_request = volume_host_stub(layout.host_socket), volumehost_pb2.ListRequest()
+    host = volume_host_stub(layout.host_socket)
+    list_request = volumehost_pb2.ListRequest()
     try:
         attached = (await host.List(list_request, timeout=5.0)).attachments
         for mount in (await host.ListMounts(list_request, timeout=5.0)).mounts if layout.state.metaservers else ():

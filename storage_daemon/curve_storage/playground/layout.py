@@ -242,7 +242,8 @@ class PlaygroundLayout:
                 return [sys.executable, "-m", DAEMON_MODULES[kind], "--config", config]
 
     def _etcd(self) -> list[str]:
-        client, peer = self.address("etcd.client"), self.address("etcd.peer")
+        client = self.address("etcd.client")
+        peer = self.address("etcd.peer")
         return [
             find_etcd(), "--name", "playground", "--data-dir", str(self.directory / "etcd"),
             "--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}",

@@ -132,7 +132,8 @@ class LeaderHandover:
             self._last_transfer_at.pop(oldest, None)
 
     def _transfer_if_better(self, status: GroupStatus) -> None:
-        now, group = self._clock.monotonic(), status.group
+        now = self._clock.monotonic()
+        group = status.group
         if (
             status.change == "running"
             or now - self._last_transfer_at.get(group, float("-inf")) < _MIN_TRANSFER_INTERVAL_SECONDS

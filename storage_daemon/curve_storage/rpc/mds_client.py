@@ -156,7 +156,9 @@ class _FailoverChannel:
             return
         # Close all old channels once their calls have finished, because an unused one would keep reconnecting every
         # second with its old certificates.
-        old, self._channels, self._stamp = self._channels, {}, stamp
+        old = self._channels
+        self._channels = {}
+        self._stamp = stamp
         for channel in old.values():
             _background.spawn(channel.close(grace=30))
 
@@ -191,7 +193,8 @@ class _FailoverChannel:
         for task in probes:
             task.cancel()
         await asyncio.gather(*probes, return_exceptions=True)
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         for channel in channels.values():
             await channel.close()
 

@@ -145,7 +145,8 @@ class SnapshotCloneDaemon:
                     self._repository.expire_listing()
                 await manager.runner.resume()
                 replications = ReplicationManager(context, self._replication_store)
-                self._manager, self._replications = manager, replications
+                self._manager = manager
+                self._replications = replications
                 background.spawn(replications.run())
                 exported += [manager.runner, ReplicationMetrics(replications.summarize)]
                 background.spawn(self._expire_tasks(manager))
@@ -207,6 +208,7 @@ class SnapshotCloneDaemon:
                     _store_writable.set(1)
                 self._store_error = None
             except CurveError as error:
-                self._store_error, checks_left = str(error), 0
+                self._store_error = str(error)
+                checks_left = 0
                 log.warning("cannot use the backup target; will retry", error=str(error))
             await asyncio.sleep(_PROBE_SECONDS)

@@ -51,12 +51,14 @@ class BackupMetrics(ScrapeCollector):
     async def _count_own(self) -> None:
         """Leave out the backups of other clusters in the same store, whose volumes may have the same paths."""
         cluster_id = await self._context.get_cluster_id()
-        counts, newest = Counter[str](), dict[str, BackupHeader]()
+        counts = Counter[str]()
+        newest = dict[str, BackupHeader]()
         async for each in cooperatively(await self._catalog.list_complete(lambda each: each.cluster_id == cluster_id)):
             counts[each.volume_path] += 1
             if each.created_ms >= newest.get(each.volume_path, each).created_ms:
                 newest[each.volume_path] = each
-        self._counts, self._newest = counts, newest
+        self._counts = counts
+        self._newest = newest
 
     def samples(self) -> Iterator[Sample]:
         for path, newest in self._newest.items():

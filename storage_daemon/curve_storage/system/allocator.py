@@ -10,7 +10,9 @@ from curve_storage.system import buffers
 from curve_storage.units import MiB
 
 # The parameters of mallopt(3).
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 _RELEASE_SECONDS = 60.0
 _libc = ctypes.CDLL(None)
 

@@ -51,7 +51,8 @@ def parse(text: str) -> list[Mount]:
     entries = []
     for line in text.splitlines():
         left, separator, right = line.partition(" - ")
-        fields, tail = left.split(" "), right.split(" ")
+        fields = left.split(" ")
+        tail = right.split(" ")
         if not separator or len(fields) < 6 or len(tail) < 3:
             continue
         major, _, minor = fields[2].partition(":")

@@ -131,7 +131,8 @@ class HttpEndpoint:
         parts = request.split(b"\r\n", 1)[0].split()
         if len(parts) != 3 or not parts[2].startswith(b"HTTP/1."):
             return 400, _TEXT_TYPE, b"not an HTTP/1 request\n", False
-        method, target = parts[0], parts[1].decode("latin-1").split("?", 1)[0]
+        method = parts[0]
+        target = parts[1].decode("latin-1").split("?", 1)[0]
         if method not in (b"GET", b"HEAD"):
             return 405, _TEXT_TYPE, b"only GET\n", False
         page = self._pages.get(target)

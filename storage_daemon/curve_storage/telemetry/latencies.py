@@ -37,7 +37,10 @@ class _HistogramCollector(Collector):
     """Exports one `Latencies` per label value. If `label` is empty, it exports a single unlabelled histogram."""
 
     def __init__(self, name: str, documentation: str, label: str, kinds: dict[str, Latencies]) -> None:
-        self._name, self._documentation, self._label, self._kinds = name, documentation, label, kinds
+        self._name = name
+        self._documentation = documentation
+        self._label = label
+        self._kinds = kinds
 
     def collect(self) -> Iterator[HistogramMetricFamily]:
         labels = [self._label] if self._label else []

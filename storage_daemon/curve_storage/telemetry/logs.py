@@ -52,7 +52,8 @@ class RateLimiter:
     def __call__(self, _logger: WrappedLogger, method: str, event: EventDict) -> EventDict:
         if method == "debug":
             return event
-        kind, now = (event.get("source"), event.get("event")), self._now()
+        kind = (event.get("source"), event.get("event"))
+        now = self._now()
         refilled_at, suppressed = self._seen.get(kind, (0.0, 0))
         refilled_at = max(refilled_at, now) + self.INTERVAL
         if refilled_at > now + self.BURST * self.INTERVAL:

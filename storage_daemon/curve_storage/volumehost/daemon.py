@@ -146,7 +146,8 @@ class VolumeHostDaemon:
     async def _run_active(self) -> None:
         """Run as the active volume host until the process must exit or another host requests the lock."""
         host = self._host = VolumeHost(self._config, self._clock)
-        self._started, self._was_active = False, True
+        self._started = False
+        self._was_active = True
         collector = VolumeCollector(host)
         metrics.registry().register(collector)
         starting = asyncio.create_task(host.start())
@@ -159,7 +160,9 @@ class VolumeHostDaemon:
             await asyncio.wait([starting])
         await host.stop()
         metrics.registry().unregister(collector)
-        self._earlier_children, self._host, self._has_stepped_down = self._children(), None, True
+        self._earlier_children = self._children()
+        self._host = None
+        self._has_stepped_down = True
         # An exiting process keeps the lock, so that it is released only after all operations of this host have ended.
         if not self._should_exit():
             self._active_lock.release()

@@ -23,8 +23,11 @@ from curve_storage.volumehost.state import Phase, VolumeState
 
 _log = logs.get("abort")
 # System call numbers of the mount API (Linux 5.2). They are the same on every architecture.
-_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
-_CLOEXEC, _CREATE = 1, 6
+_FSOPEN = 430
+_FSCONFIG = 431
+_FSMOUNT = 432
+_CLOEXEC = 1
+_CREATE = 6
 _libc = ctypes.CDLL(None, use_errno=True)
 
 

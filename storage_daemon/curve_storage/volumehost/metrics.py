@@ -165,7 +165,8 @@ def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
 
 
 def _sample_mount(mount: FileMount) -> Iterator[Sample]:
-    report, labels = mount.report, (mount.state.filesystem, mount.state.name)
+    report = mount.report
+    labels = (mount.state.filesystem, mount.state.name)
     statistics = report.get("statistics") or {}
     yield from _sample_requests(_FS_SECONDS, _FS_BYTES, statistics, *labels)
     yield _FS_ERRORS.sample(statistics.get("errors", 0), *labels)

@@ -82,7 +82,8 @@ def _try_write(path: Path) -> None:
 
 
 def main() -> None:
-    operation, path = sys.argv[1], Path(sys.argv[2])
+    operation = sys.argv[1]
+    path = Path(sys.argv[2])
     reply: dict[str, Any] = {}
     try:
         perform(operation, path)

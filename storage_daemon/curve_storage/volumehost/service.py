@@ -122,7 +122,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return pb.InfoReply(node=self._host.config.node, version=__version__)
 
     async def _describe(self, attachment: Attachment) -> pb.Attachment:
-        state, report = attachment.state, attachment.report
+        state = attachment.state
+        report = attachment.report
         condition, message = attachment.condition()
         process = attachment.process
         described = pb.Attachment(
@@ -149,5 +150,6 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
                 described.device = str(device.path) if device is not None else ""
             except Unavailable as error:
                 # One volume must not keep the others from being listed.
-                described.health, described.message = pb.HEALTH_STALLED, error.what
+                described.health = pb.HEALTH_STALLED
+                described.message = error.what
         return described

@@ -90,7 +90,8 @@ class VolumeProcess(Worker):
             self._cipher = FileCipher(data_key)
 
     async def _serve(self) -> None:
-        arguments, device = self._arguments, self._device
+        arguments = self._arguments
+        device = self._device
         assert device is not None
         if self._shared is not None:
             self._shared.start()
@@ -136,7 +137,8 @@ class VolumeProcess(Worker):
         self._exit_for_successor()
 
     def _is_mounted(self) -> bool:
-        store, volume_id = StateStore(self._arguments.control.parents[1]), self._arguments.volume_id
+        store = StateStore(self._arguments.control.parents[1])
+        volume_id = self._arguments.volume_id
         try:
             state = store.load(volume_id)
         except (CurveError, OSError):
@@ -192,7 +194,8 @@ class VolumeProcess(Worker):
         return size
 
     def _report(self) -> dict[str, Any]:
-        device, nbd = self._device, self._nbd
+        device = self._device
+        nbd = self._nbd
         labels = getattr(device, "labels", None)
         return {
             **super()._report(),

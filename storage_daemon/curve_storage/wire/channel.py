@@ -69,7 +69,8 @@ class ReplyCallback:
     def _complete(self, reply: Reply | None, error: BaseException | None) -> None:
         self._done = True
         # Drop the callback to break the reference cycle, since it usually refers back to this object.
-        on_complete, self._on_complete = self._on_complete, _noop_callback
+        on_complete = self._on_complete
+        self._on_complete = _noop_callback
         try:
             on_complete(reply, error)
         # A failing callback must not close the connection, which other calls share.
@@ -311,7 +312,9 @@ class Channel:
             return
         self._link = link
         self._hello(link, token)
-        waiting, self._waiting, self._waiting_bytes = self._waiting, {}, 0
+        waiting = self._waiting
+        self._waiting = {}
+        self._waiting_bytes = 0
         for request_id, (kind, meta, payload) in waiting.items():
             if request_id in self.pending:
                 try:
@@ -358,8 +361,10 @@ class Channel:
     # ---- failing calls
 
     def _fail_all(self, error: CurveError) -> None:
-        pending, self.pending = self.pending, {}
-        self._waiting, self._waiting_bytes = {}, 0
+        pending = self.pending
+        self.pending = {}
+        self._waiting = {}
+        self._waiting_bytes = 0
         for future, _deadline in pending.values():
             if not future.done():
                 future.set_exception(_copy(error))
@@ -448,7 +453,8 @@ class ChannelPool:
             await channel.close()
 
     async def close(self) -> None:
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         for channel in channels.values():
             await channel.close()
 

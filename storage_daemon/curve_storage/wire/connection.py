@@ -133,7 +133,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         if RECEIVE_BUFFER - self._end < _MIN_FREE_BYTES:
             held = self._end - self._start
             self._view[:held] = self._view[self._start : self._end]
-            self._start, self._end = 0, held
+            self._start = 0
+            self._end = held
         return self._view[self._end :]
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -152,7 +153,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._fill(nbytes)
             return
         self._end += nbytes
-        view, buffer = self._view, self._buffer
+        view = self._view
+        buffer = self._buffer
         start, end = self._start, self._end
         limits = self.limits
         if self._discard:
@@ -177,7 +179,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             data = body + meta_length
             if data > end:
                 if meta_length > DEFAULT_MAX_META:
-                    self._start, self._end = start, end
+                    self._start = start
+                    self._end = end
                     self._receive_large_meta(header)
                     return
                 break
@@ -209,12 +212,14 @@ class FrameConnection(asyncio.BufferedProtocol):
                     start = end
                     break
                 self._start = self._end = 0
-                self._large, self._large_meta = header, meta
+                self._large = header
+                self._large_meta = meta
                 self._begin_payload(payload_length, view[data:end], got)
                 return
             else:
                 break
-        self._start, self._end = start, end
+        self._start = start
+        self._end = end
 
     # ---- frames larger than the buffer
 
@@ -230,7 +235,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         view = memoryview(meta)
         got = self._end - self._start - HEADER_SIZE
         view[:got] = self._view[self._start + HEADER_SIZE : self._end]
-        self._large, self._large_meta = header, meta
+        self._large = header
+        self._large_meta = meta
         self._body = None
         self._rest = view[got:]
         self._prefix = bytes(self._view[self._start : self._start + PREFIX_SIZE])
@@ -249,7 +255,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._rest = rest
             return
         self._rest = None
-        header, meta = self._large, self._large_meta
+        header = self._large
+        meta = self._large_meta
         assert meta is not None
         # The meta section is complete, and the payload has not started.
         if self._body is None:
@@ -301,7 +308,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             # This is a request type of a newer version. `admit` rejects it, and other requests on the connection
             # continue.
             self.limits[kind] = UNKNOWN_LIMITS
-            self._start, self._end = start, end
+            self._start = start
+            self._end = end
             self._parse(0)
             return
         error: CurveError

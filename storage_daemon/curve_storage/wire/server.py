@@ -131,7 +131,8 @@ class Request:
             server.inflight_bytes -= len(self.payload)
         if connection.transport is not None:
             if flush and connection.is_receiving:
-                connection.flush_after_frames, flush = True, False
+                connection.flush_after_frames = True
+                flush = False
             try:
                 connection.send(self.type, REPLY, 0, self._id, meta, payload, flush)
             except InvalidArgument as error:
@@ -215,7 +216,8 @@ class ServerConnection(FrameConnection):
 
     def reserve_reply(self, size: int) -> None:
         """Reserve `size` bytes of memory for a reply, or raise Overloaded. This may close other connections."""
-        server, limit = self.server, _HARD_MAX_REPLY_BYTES
+        server = self.server
+        limit = _HARD_MAX_REPLY_BYTES
         if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
             self._measure_unsent()
             if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
@@ -410,7 +412,8 @@ class ServerConnection(FrameConnection):
         It may have been rejected because this server's clock was wrong or its keyring lacked the key. The peer cannot
         know that, and would send a new token only at its next renewal.
         """
-        verifier, now = self.server.verifier, self.server.clock.monotonic()
+        verifier = self.server.verifier
+        now = self.server.clock.monotonic()
         if verifier is None or not self._token or now < self._reverify_at:
             return False
         self._reverify_at = now + _REVERIFY_INTERVAL_SECONDS
@@ -588,7 +591,8 @@ class Server:
         self._unlogged += 1
         if now - self._logged >= 1.0:
             log.warning(event, peer=connection.peer, client=connection.client, error=str(error), count=self._unlogged)
-            self._logged, self._unlogged = now, 0
+            self._logged = now
+            self._unlogged = 0
 
     def disconnected(self, connection: ServerConnection) -> None:
         self._connections.pop(connection, None)

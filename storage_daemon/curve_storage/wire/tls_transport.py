@@ -116,7 +116,8 @@ class _TlsTransport(asyncio.BufferedProtocol):
 
     def _pass_on(self) -> None:
         """Write queued data until the socket is full, and then pause or resume the protocol."""
-        queue, inner = self._queue, self._inner
+        queue = self._queue
+        inner = self._inner
         while queue and not self._is_socket_full and not inner.is_closing():
             piece = queue.popleft()
             if len(piece) > _SLICE_SIZE:

@@ -132,7 +132,8 @@ class Keyring:
         stamp = _stamp(path)
         active, keys = _read(path)
         ring = cls(active, keys, clock)
-        ring._path, ring._stamp = path, stamp
+        ring._path = path
+        ring._stamp = stamp
         return ring
 
     def save(self, path: Path) -> None:
@@ -213,7 +214,8 @@ class TokenVerifier:
             raise Unauthenticated("no capability token presented", todo="Open the volume at the MDS to get one")
         if not _MAC_SIZE < len(token) <= _MAX_TOKEN:
             raise Unauthenticated("malformed capability token", todo="Use the token exactly as the MDS returned it")
-        body, mac = token[:-_MAC_SIZE], token[-_MAC_SIZE:]
+        body = token[:-_MAC_SIZE]
+        mac = token[-_MAC_SIZE:]
         try:
             fields = _decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -234,14 +236,16 @@ class TokenVerifier:
 
 
 def _identity(fields: _Body) -> TokenClaims:
-    kind, number = CLUSTER_SCOPE, 0
+    kind = CLUSTER_SCOPE
+    number = 0
     if fields.scope != CLUSTER_SCOPE:
         parsed = _SCOPE.fullmatch(fields.scope)
         if parsed is None or parsed[1] == CLUSTER_SCOPE:
             raise PermissionDenied(
                 f"the token's scope {fields.scope!r} is not known to this version", todo="Upgrade this daemon"
             )
-        kind, number = sys.intern(parsed[1]), int(parsed[2])
+        kind = sys.intern(parsed[1])
+        number = int(parsed[2])
     if fields.rights not in ("r", "rw"):
         raise PermissionDenied(
             f"the token's rights {fields.rights!r} are not known to this version", todo="Upgrade this daemon"

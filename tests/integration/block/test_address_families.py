@@ -105,7 +105,8 @@ async def write_and_read_volume(hosts: list[str], directory: Path) -> None:
         await asyncio.sleep(0.2)
     await cluster.mds.topology.CreatePool(mds_pb2.CreatePoolRequest(name="default", copysets=3), timeout=30)
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/v", size=GiB), timeout=30)
-    volume, data = await BlockVolume.open(cluster, path="/v"), os.urandom(MiB)
+    volume = await BlockVolume.open(cluster, path="/v")
+    data = os.urandom(MiB)
     await volume.write(0, data)
     assert bytes(await volume.read(0, MiB)) == data
     await volume.close()

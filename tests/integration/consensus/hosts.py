@@ -155,7 +155,8 @@ class Node:
     async def stop(self) -> None:
         if self.host is None:
             return
-        host, self.host = self.host, None
+        host = self.host
+        self.host = None
         await host.stop()
         await self.server.stop()
         await self.pool.close()
@@ -163,7 +164,8 @@ class Node:
     async def kill(self) -> None:
         """Simulate SIGKILL: drop the connections without transferring leadership or waiting for pending syncs."""
         assert self.host is not None
-        host, self.host = self.host, None
+        host = self.host
+        self.host = None
         host._running = False
         host._ticker.stop()
         await self.server.stop()

@@ -315,7 +315,8 @@ async def test_group_without_quorum_does_not_fill_shared_log(size: int, cluster:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     leader = await cluster.wait_leader()
-    host, others = leader.live, [node for node in cluster.nodes.values() if node is not leader]
+    host = leader.live
+    others = [node for node in cluster.nodes.values() if node is not leader]
     host.add_group(GROUP + 1, hosts.Commands(tmp_path / "other"), Membership(voters=(leader.number,)))
     await until(lambda: host.lease_valid(GROUP + 1), "the other group's leader")
     for node in others:
@@ -440,8 +441,10 @@ async def test_leader_refuses_a_snapshot_of_a_later_term_until_it_has_stepped_do
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     leader = await cluster.wait_leader()
-    status, host = leader.status(), leader.live
-    index, term = status.last_index + 100, status.term + 1
+    status = leader.status()
+    host = leader.live
+    index = status.last_index + 100
+    term = status.term + 1
     begin = SnapshotBegin(
         GROUP, leader.number % 3 + 1, leader.number, 1, index, term, pack_membership(status.membership)
     )

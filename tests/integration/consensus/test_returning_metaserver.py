@@ -96,7 +96,8 @@ async def test_one_snapshot_is_enough_although_the_log_is_overwritten_during_eac
 
     async def restore() -> Any:
         """Let the clients write a tenth of the log's size for each piece of a snapshot."""
-        sink, transfer = await original(), len(written)
+        sink = await original()
+        transfer = len(written)
         store_piece = sink.piece
         written.append(0)
 
@@ -110,7 +111,8 @@ async def test_one_snapshot_is_enough_although_the_log_is_overwritten_during_eac
         return sink
 
     await follower.start()
-    original, follower.machine.restore = follower.machine.restore, restore
+    original = follower.machine.restore
+    follower.machine.restore = restore
     behind = (await cluster.wait_leader()).status().commit
 
     def has_ended() -> bool:
@@ -129,7 +131,8 @@ async def test_backlog_is_applied_a_few_commands_at_a_time(cluster: Metaservers)
     for _ in range(12):
         await asyncio.gather(*(cluster.do(RenewSession(), session) for session in range(1, 51)))
     await follower.start()
-    steps, machine = [], follower.machine
+    steps = []
+    machine = follower.machine
     while machine.applied < 600:
         before = machine.applied
         await asyncio.sleep(0)

@@ -132,7 +132,8 @@ async def test_other_groups_resume_when_checkpoints_succeed_but_log_cannot_grow(
         with monkeypatch.context() as full:
             full.setattr(Commands, "checkpoint", refused)
             node = await start(cluster)
-            loading, log = asyncio.ensure_future(load(cluster, files + 3)), node.live.engine.log
+            loading = asyncio.ensure_future(load(cluster, files + 3))
+            log = node.live.engine.log
             while not (loading.done() or (log.stalled and len(log.segments) == files)):
                 await asyncio.sleep(0.05)
             await asyncio.sleep(0.3)
@@ -151,7 +152,8 @@ async def test_log_that_cannot_grow_drops_entries_pinned_for_snapshot_transfer(
     cluster = Cluster(tmp_path)
     try:
         kept = (await start(cluster)).live.engine.groups[STALLED_GROUP].log
-        kept.released, kept.pinned = last, 0
+        kept.released = last
+        kept.pinned = 0
         await asyncio.wait_for(load(cluster, files + 3), 40)
     finally:
         await cluster.stop()

@@ -149,7 +149,8 @@ def candidate(client: EtcdClient, name: str, ttl: float = 20) -> EtcdElection:
 
 
 async def test_candidates_become_leader_in_campaign_order(client: EtcdClient) -> None:
-    one, two = candidate(client, "one"), candidate(client, "two")
+    one = candidate(client, "one")
+    two = candidate(client, "two")
     await one.campaign()
     assert one.is_leader() and one.term > 0
     waiting = asyncio.create_task(two.campaign())
@@ -173,7 +174,8 @@ async def test_candidates_become_leader_in_campaign_order(client: EtcdClient) ->
 
 
 async def test_non_candidate_observes_candidates_joining_and_leaving(client: EtcdClient) -> None:
-    one, onlooker = candidate(client, "one"), candidate(client, "onlooker")
+    one = candidate(client, "one")
+    onlooker = candidate(client, "onlooker")
 
     async def until(names: list[str]) -> None:
         async with asyncio.timeout(30):
@@ -192,7 +194,8 @@ async def test_a_follower_leads_as_soon_as_the_leader_resigns(
 ) -> None:
     # Renewals read only every 100 seconds here, so with this timeout only the watch can wake the follower.
     monkeypatch.setattr(candidates, "POLL_SECONDS", 1000.0)
-    one, two = candidate(client, "one", ttl=300), candidate(client, "two", ttl=300)
+    one = candidate(client, "one", ttl=300)
+    two = candidate(client, "two", ttl=300)
     await one.campaign()
     waiting = asyncio.create_task(two.campaign())
     async with asyncio.timeout(30):
@@ -217,7 +220,8 @@ async def test_deleted_key_ends_leadership(client: EtcdClient) -> None:
 
 
 async def test_winner_whose_lease_is_gone_campaigns_again(client: EtcdClient) -> None:
-    one, two = candidate(client, "one"), candidate(client, "two")
+    one = candidate(client, "one")
+    two = candidate(client, "two")
     await one.campaign()
     waiting = asyncio.create_task(two.campaign())
     async with asyncio.timeout(30):

@@ -78,7 +78,8 @@ def test_wipe_keeps_etcd_data_of_other_cluster_with_same_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The other cluster was deleted with its data retained, and needs that data when it is recreated."""
-    one, other = settings("team-a", "db"), settings("team", "a-db")
+    one = settings("team-a", "db")
+    other = settings("team", "a-db")
     assert directory(one, one.etcd_member(0)) == directory(other, other.etcd_member(0))
     url = f"http://{one.etcd_host(one.etcd_member(0))}:2380"
     extra = ("--initial-advertise-peer-urls", url, "--initial-cluster", f"etcd0={url}")

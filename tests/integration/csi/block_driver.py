@@ -46,7 +46,8 @@ class BlockDriver:
     """Creates and stages volumes. Closing `stack` stops the driver."""
 
     def __init__(self, layout: PlaygroundLayout, directory: Path, stack: ExitStack) -> None:
-        self.layout, self.directory = layout, directory
+        self.layout = layout
+        self.directory = directory
         self._endpoint = f"unix://{directory}/csi.sock"
         self._process: subprocess.Popen[bytes] | None = None
         stack.callback(self._stop)

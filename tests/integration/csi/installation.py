@@ -53,7 +53,9 @@ class LocalInstallation:
     def __init__(
         self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool, disks: int, local_pools: tuple[str, ...]
     ) -> None:
-        self.directory, self.bucket, self._stack = directory, bucket, stack
+        self.directory = directory
+        self.bucket = bucket
+        self._stack = stack
         self.socket = directory / "csi.sock"
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         playground = Playground(directory / "playground", print)

@@ -45,7 +45,8 @@ class FaultyDevice(FileDevice):
 
     async def read(self, offset: int, length: int) -> Buffer:
         if self.room == 0:
-            self.room, self.refused = None, 1
+            self.room = None
+            self.refused = 1
         if self.refused and offset < 4096:
             self.refused -= 1
             raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -67,7 +68,8 @@ class FaultyDevice(FileDevice):
 @asynccontextmanager
 async def attached(directory: Path) -> AsyncIterator[tuple[FaultyDevice, str]]:
     """Attach a faulty device like a volume, as a loop device over FUSE. Yield it with the loop device's path."""
-    backing, point = directory / "backing", directory / "fuse"
+    backing = directory / "backing"
+    point = directory / "fuse"
     point.mkdir(exist_ok=True)
     with backing.open("ab") as file:
         file.truncate(SIZE)
@@ -115,7 +117,8 @@ async def test_staging_reformats_volume_after_io_error_during_mkfs(tmp_path: Pat
         device.room = 10
         with pytest.raises(CurveError, match="Input/output error"):
             await filesystem.prepare(path, kind, "", read_only=False)
-        device.room, device.refused = None, 0
+        device.room = None
+        device.refused = 0
         assert not await blank_check.is_blank(path, everywhere=True), "mkfs had written nothing yet"
         await filesystem.prepare(path, kind, "", read_only=False)
         check = ["e2fsck", "-f", "-n"] if kind == "ext4" else ["xfs_repair", "-n"]
@@ -136,7 +139,8 @@ async def test_staging_yields_consistent_file_system_after_power_loss_during_mkf
         len(writes) - 1,
         len(writes),
     }
-    disk, state = tmp_path / "disk", tmp_path / "state"
+    disk = tmp_path / "disk"
+    state = tmp_path / "state"
     with disk.open("wb") as file:
         file.truncate(SIZE)
     unfinished = 0

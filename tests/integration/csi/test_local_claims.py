@@ -12,7 +12,8 @@ from e2e.smoke.workload import claim, volume_snapshot
 from tests.integration.csi.installation import LocalInstallation, installed
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
-DRIVER, NODE = "block.csi.curve.io", "ip-10-0-12-34.eu-central-1.compute.internal"
+DRIVER = "block.csi.curve.io"
+NODE = "ip-10-0-12-34.eu-central-1.compute.internal"
 KEY = topology.node_key(DRIVER)
 
 

@@ -20,7 +20,8 @@ from tests.integration.csi.block_driver import MOUNTED, SHARED, TIMEOUT, BlockDr
 from tests.integration.volumehost.conftest import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
-KEY, OTHER = node_key("block.csi.curve.io"), "other"
+KEY = node_key("block.csi.curve.io")
+OTHER = "other"
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +74,8 @@ def test_data_is_copied_between_nodes_and_pools_unless_the_node_is_full(driver: 
         call(driver.controller.ControllerExpandVolume, csi.ControllerExpandVolumeRequest(**grown))
         call(driver.node.NodeExpandVolume, csi.NodeExpandVolumeRequest(**grown, volume_path=str(path)))
         assert os.statvfs(path).f_blocks * os.statvfs(path).f_frsize > GiB
-    snapshot, backup = driver.snapshot(volume, "snapshot"), driver.snapshot(volume, "backup", "backup")
+    snapshot = driver.snapshot(volume, "snapshot")
+    backup = driver.snapshot(volume, "backup", "backup")
     for source in (None, snapshot, backup):
         for node in (NODE, OTHER, "diskless"):
             with pytest.raises(grpc.RpcError, match="RESOURCE_EXHAUSTED"):
@@ -96,7 +98,8 @@ def test_lost_disk_affects_only_its_volumes_which_can_be_removed_once_abandoned(
         health = call(driver.controller.ControllerGetVolumeHealth, request).volume_health
         return [each.status for each in health.health_statuses]
 
-    lost, others = create(driver, "lost", NODE), [create(driver, "elsewhere", OTHER), driver.create("plain")]
+    lost = create(driver, "lost", NODE)
+    others = [create(driver, "elsewhere", OTHER), driver.create("plain")]
     snapshot = driver.snapshot(lost, "of-lost")["snapshot"]
     with driver.staged(lost) as path:
         os.kill(Playground(driver.layout.directory, print).identity("chunkserver2").pid, signal.SIGKILL)

@@ -53,7 +53,8 @@ pytestmark = [
     pytest.mark.timeout(400),
     pytest.mark.slow,
 ]
-BLOCK, FS = "block.csi.curve.io", "fs.csi.curve.io"
+BLOCK = "block.csi.curve.io"
+FS = "fs.csi.curve.io"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 AFTER = 4
 PODS = "/api/v1/namespaces/default/pods"
@@ -65,7 +66,8 @@ FOREIGN = "kubernetes.io/csi/other^x"
 
 @pytest.fixture(scope="module")
 def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayout]:
-    playground, usual = Playground(tmp_path_factory.mktemp("loss")), PlaygroundLayout._mds
+    playground = Playground(tmp_path_factory.mktemp("loss"))
+    usual = PlaygroundLayout._mds
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
             PlaygroundLayout, "_mds", lambda self, n: {**usual(self, n), "session_ttl": 3, "over_provisioning": 8}
@@ -130,7 +132,10 @@ class NodeLossHarness:
     """
 
     def __init__(self, plane: ControlPlane, api: RestClient, cluster: Cluster, stack: AsyncExitStack) -> None:
-        self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
+        self.plane = plane
+        self.api = api
+        self.cluster = cluster
+        self.stack = stack
         self.running = set(NODES)
         self.asked = Counter[str]()
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)

@@ -81,7 +81,8 @@ def test_retained_volume_of_a_deleted_claim_does_not_go_to_its_successor(site: L
 
 
 def test_objects_of_another_kubernetes_cluster_are_changed_only_after_a_takeover(site: LocalInstallation) -> None:
-    ours, theirs = site.get("namespace", NAMESPACE)["metadata"]["uid"], "other-cluster"
+    ours = site.get("namespace", NAMESPACE)["metadata"]["uid"]
+    theirs = "other-cluster"
     driver = site.get("storageclass", STORAGE_CLASS)["provisioner"]
     standby = pb.StandbySpec(labels={INSTALLATION_LABEL: theirs})
     call_service(site, "Apply", pb.ApplyRequest(name="theirs", role=pb.ROLE_PRIMARY, standby=standby))
@@ -103,7 +104,8 @@ def test_objects_of_another_kubernetes_cluster_are_changed_only_after_a_takeover
     assert [each.path for each in clones.entries] == [f"{DIRECTORY}/{theirs}"]
 
     replicate(site, "theirs")
-    resource, annotation = ("curvereplication/theirs", "-n", NAMESPACE), f"csi.curve.io/take-over={theirs}"
+    resource = ("curvereplication/theirs", "-n", NAMESPACE)
+    annotation = f"csi.curve.io/take-over={theirs}"
     site.until("it is refused", lambda: annotation in site.get(*resource)["status"].get("message", ""))
     assert list_replications(site)["theirs"].standby == standby
     site.kubectl("annotate", *resource, annotation)

@@ -98,7 +98,8 @@ def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access:
     print(done.stdout[-12000:], done.stderr[-2000:])
     summary = re.search(r"(\d+) Passed \| (\d+) Failed", done.stdout)
     assert summary is not None and done.returncode == 0, "csi-sanity reports failures, see its output above"
-    passed, failed = int(summary.group(1)), int(summary.group(2))
+    passed = int(summary.group(1))
+    failed = int(summary.group(2))
     print(f"csi-sanity {access}: {passed} passed")
     # The minimum fails if the cases for snapshots, clones or groups are skipped.
     assert failed == 0 and passed >= 95

@@ -43,7 +43,8 @@ def test_every_kind_of_copy_keeps_the_sector_size_of_its_source(driver: BlockDri
         assert sector_size_below(path) == size
         (path / "file").write_text("kept")
     check("clone", {"volume": {"volume_id": volume.volume_id}})
-    snapshot, backup = driver.snapshot(volume, f"snapshot-{size}"), driver.snapshot(volume, f"backup-{size}", "backup")
+    snapshot = driver.snapshot(volume, f"snapshot-{size}")
+    backup = driver.snapshot(volume, f"backup-{size}", "backup")
     call(driver.controller.DeleteVolume, csi.DeleteVolumeRequest(volume_id=volume.volume_id))
     check("from-snapshot", snapshot)
     check("full-copy", snapshot, encrypted="true")

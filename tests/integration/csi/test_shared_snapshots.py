@@ -63,7 +63,8 @@ def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory
         # Without a class, Kubernetes chooses the default of the PVC's driver.
         site.plane.apply(volume_snapshot("kept", "uploads-test"))
         content = site.content_of("kept")
-        kept, backup = content["metadata"]["name"], site.content_of("uploads-backup")["metadata"]["name"]
+        kept = content["metadata"]["name"]
+        backup = site.content_of("uploads-backup")["metadata"]["name"]
         site.kubectl("patch", "vsc", kept, "--type=merge", '--patch={"spec": {"deletionPolicy": "Retain"}}')
         site.kubectl("delete", "pvc,volumesnapshots", "--all")
         site.guides.follow("back-up", "Delete a backup", {"CONTENT": backup})
@@ -82,7 +83,8 @@ def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory
 
 @pytest.mark.slow
 def test_one_schedule_backs_up_both_kinds_of_claims_for_a_new_cluster(tmp_path_factory: pytest.TempPathFactory) -> None:
-    bucket, text = tmp_path_factory.mktemp("bucket"), "shared " * 100_000
+    bucket = tmp_path_factory.mktemp("bucket")
+    text = "shared " * 100_000
     with installed(tmp_path_factory.mktemp("lost"), bucket, shared=True) as site:
         site.plane.apply(claim("data"), claim("log"), shared_claim("uploads", "100Mi"))
         site.start_operator()

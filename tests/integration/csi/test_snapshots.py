@@ -101,7 +101,8 @@ def test_deleted_claim_returns_from_the_trash_and_can_be_deleted_again(
     site.plane.apply(late_binding_class("with-trash", {"onDelete": "trash"}, volumeBindingMode="Immediate"))
     site.plane.apply(claim("db", storage_class="with-trash"))
     site.write("db", "first")
-    volume, before = site.volume_of("db"), site.get("pvc", "db")["spec"]
+    volume = site.volume_of("db")
+    before = site.get("pvc", "db")["spec"]
 
     def curve(*arguments: str) -> Any:
         command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]

@@ -26,7 +26,9 @@ from tests.unit.docs.documents import ROOT
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
 
-DATA, LOG, UPLOADS = "shop/data-db-0", "shop/log-db-0", "shop/uploads"
+DATA = "shop/data-db-0"
+LOG = "shop/log-db-0"
+UPLOADS = "shop/uploads"
 SHARED = claim("uploads", "100Mi", mode="ReadWriteMany", storage_class=FILES_CLASS)
 Site = LocalInstallation
 
@@ -34,7 +36,8 @@ Site = LocalInstallation
 @pytest.fixture
 def sites(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Site, Site]]:
     monkeypatch.setattr("curve_storage.playground.layout.MDS_COUNT", 1)
-    make, bucket = tmp_path_factory.mktemp, tmp_path_factory.mktemp("bucket")
+    make = tmp_path_factory.mktemp
+    bucket = tmp_path_factory.mktemp("bucket")
     with (
         installed(make("a"), bucket, shared=True, disks=1) as a,
         installed(make("b"), bucket, shared=True, disks=1) as b,

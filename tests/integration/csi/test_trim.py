@@ -78,7 +78,8 @@ def test_trims_of_an_encrypted_volume_and_its_copies_change_no_file_or_snapshot(
     with driver.staged(volume) as path:
         (path / "deleted").write_bytes(content)
         (path / "kept").write_bytes(KEPT)
-    snapshot, backup = driver.snapshot(volume, "snapshot"), driver.snapshot(volume, "backup", "backup")
+    snapshot = driver.snapshot(volume, "snapshot")
+    backup = driver.snapshot(volume, "backup", "backup")
     start_trims(driver)
     for name, source in (("data", None), ("clone", snapshot), ("second-clone", snapshot), ("restored", backup)):
         copy = driver.create(name, source, encrypted="true", sectorSize="512")

@@ -39,7 +39,9 @@ def script(name: str, heading: str) -> str:
 def own_mounts() -> None:
     """A mount namespace of its own: one that another program makes meanwhile would hold our mounts after umount."""
     libc = ctypes.CDLL(None, use_errno=True)
-    new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
+    new_namespace = 0x20000
+    recursive = 0x4000
+    private = 0x40000
     if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
         pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
 

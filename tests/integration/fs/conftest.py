@@ -33,7 +33,9 @@ _MNT_FORCE = 1
 def _own_mounts() -> None:
     """Enter a private mount namespace, once only: a second one would hide new mounts of a running playground."""
     libc = ctypes.CDLL(None, use_errno=True)
-    new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
+    new_namespace = 0x20000
+    recursive = 0x4000
+    private = 0x40000
     if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
         pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
 

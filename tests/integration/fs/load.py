@@ -56,7 +56,8 @@ def content(path: Path) -> str:
 def tree(root: Path) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for entry in os.scandir(root):
-        path, info = Path(entry.path), entry.stat(follow_symlinks=False)
+        path = Path(entry.path)
+        info = entry.stat(follow_symlinks=False)
         if stat.S_ISLNK(info.st_mode):
             what: Any = os.readlink(path)
         else:
@@ -87,7 +88,10 @@ def mapped(file: int, offset: int, data: bytes) -> None:
 
 
 def on_names(rng: random.Random) -> tuple[str, Call]:
-    one, two, flags, value = rng.choice(NAMES), rng.choice(NAMES), rng.choice((0, 0, 1, 2)), rng.randbytes(8)
+    one = rng.choice(NAMES)
+    two = rng.choice(NAMES)
+    flags = rng.choice((0, 0, 1, 2))
+    value = rng.randbytes(8)
     calls: dict[str, Call] = {
         "mkdir": lambda root, _: os.mkdir(root / one),
         "rmdir": lambda root, _: os.rmdir(root / one),
@@ -105,7 +109,8 @@ def on_names(rng: random.Random) -> tuple[str, Call]:
 
 
 def on_contents(rng: random.Random, count: int) -> tuple[str, Call]:
-    n, mode = rng.randrange(count), rng.choice((0, 1, 3, 16))
+    n = rng.randrange(count)
+    mode = rng.choice((0, 1, 3, 16))
     offset = max(
         0,
         rng.choice((0, 0, INLINE_LIMIT, OBJECT_SIZE, CHUNK_SIZE))
@@ -131,7 +136,8 @@ def draw(rng: random.Random, count: int) -> tuple[str, Call]:
     """Return a random call and its description, given that `count` files are open."""
     chance = rng.random()
     if chance < 0.1 and count < 3:
-        name, more = rng.choice(NAMES), rng.choice((0, 0, 0, os.O_TRUNC, os.O_APPEND, os.O_DSYNC))
+        name = rng.choice(NAMES)
+        more = rng.choice((0, 0, 0, os.O_TRUNC, os.O_APPEND, os.O_DSYNC))
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | more
         return f"open {name} {more}", lambda root, files: files.append(os.open(root / name, flags, 0o600))
     if chance < 0.15 and count:
@@ -153,7 +159,8 @@ def main() -> None:
     ours: list[int] = []
     theirs: list[int] = []
     done: list[str] = []
-    longest, stay = 0.0, 300
+    longest = 0.0
+    stay = 300
     while not select.select([sys.stdin], [], [], 0)[0]:
         what, call = draw(rng, len(ours))
         done.append(what)

@@ -150,7 +150,8 @@ class Comparison:
 
     def __init__(self, seed: int, mounts: list[Path], local: Path) -> None:
         self.rng = random.Random(seed)
-        self.mounts, self.local = [each / "tree" for each in mounts], local / "tree"
+        self.mounts = [each / "tree" for each in mounts]
+        self.local = local / "tree"
         self.held: list[Held] = []
         self._is_local = False
 
@@ -179,7 +180,8 @@ class Comparison:
 
     def looks(self, path: Path) -> Calls:
         """Return the calls that look at a path without changing anything."""
-        mode, inner = self.rng.choice(READ_MODES), path / self.rng.choice(FILES)
+        mode = self.rng.choice(READ_MODES)
+        inner = path / self.rng.choice(FILES)
         xattr = self.rng.choice((*XATTRS, *ACLS))
         return {
             f"lstat {path}": lambda: attributes(path.lstat()),
@@ -215,7 +217,9 @@ class Comparison:
 
     def change_file_name(self) -> tuple[list[Path], Calls]:
         names = self.rng.choice((FILES, FILES, (LINK,)))
-        old, new, target = self.path(names), self.path(names, exists=self.rng.random() < 0.3), self.rng.choice(TARGETS)
+        old = self.path(names)
+        new = self.path(names, exists=self.rng.random() < 0.3)
+        target = self.rng.choice(TARGETS)
         calls: Calls = {
             f"rename {old} {new}": lambda: self._rename(old, new),
             f"link {old} {new}": lambda: os.link(old, new, follow_symlinks=False),
@@ -251,10 +255,15 @@ class Comparison:
             shutil.rmtree(path)
 
     def change_attributes(self) -> tuple[list[Path], Calls]:
-        rng, path = self.rng, self.path((*FILES, *DIRECTORIES))
-        mode, owner, time = rng.choice(PERMISSIONS), rng.choice((0, USER)), rng.randrange(SET_TIMES)
-        xattr, value = rng.choice(XATTRS), rng.randbytes(4)
-        kind, granted = rng.choice(ACLS), rng.choice((0, 5, 7))
+        rng = self.rng
+        path = self.path((*FILES, *DIRECTORIES))
+        mode = rng.choice(PERMISSIONS)
+        owner = rng.choice((0, USER))
+        time = rng.randrange(SET_TIMES)
+        xattr = rng.choice(XATTRS)
+        value = rng.randbytes(4)
+        kind = rng.choice(ACLS)
+        granted = rng.choice((0, 5, 7))
         return [path], {
             f"chmod {path} {mode:o}": lambda: os.chmod(path, mode),
             f"chmod {path} {mode ^ 0o044:o}": lambda: os.chmod(path, mode ^ 0o044),
@@ -269,7 +278,8 @@ class Comparison:
         """Open a path on one mount, if it exists, and keep it open."""
         if not os.path.exists(self.local / path):
             return
-        side, is_file = self.rng.randrange(2), (self.local / path).is_file()
+        side = self.rng.randrange(2)
+        is_file = (self.local / path).is_file()
         flags = self.rng.choice((os.O_RDONLY, os.O_RDWR)) if is_file else os.O_RDONLY
         report(f"mount {side}: keep {path} open with flags {flags}")
         shared, local = (os.open(root / path, flags) for root in (self.mounts[side], self.local))

@@ -89,7 +89,8 @@ def append(seed: int, mount: Path, local: Path, name: str) -> None:
 def extend(seed: int, mount: Path, local: Path) -> None:
     rng = random.Random(seed)
     for number in steps():
-        flags, data = rng.choice((0, os.O_DIRECT, os.O_SYNC)), line(seed, number)
+        flags = rng.choice((0, os.O_DIRECT, os.O_SYNC))
+        data = line(seed, number)
         report("write line", number, "with flags", oct(flags))
         with opened(mount / "extended.log", os.O_WRONLY | flags) as log:
             assert os.pwrite(log, data, os.fstat(log).st_size) == len(data)
@@ -100,7 +101,9 @@ def extend(seed: int, mount: Path, local: Path) -> None:
 def overwrite(seed: int, mount: Path) -> None:
     rng = random.Random(seed)
     for number in steps():
-        flags, offset, size = rng.choice((0, os.O_DIRECT)), rng.randrange(len(TABLE)), rng.choice((9, PAGE, 30_000))
+        flags = rng.choice((0, os.O_DIRECT))
+        offset = rng.randrange(len(TABLE))
+        size = rng.choice((9, PAGE, 30_000))
         report(f"overwrite {offset}+{size} with flags {flags:o}")
         with opened(mount / "table", os.O_WRONLY | flags) as table:
             os.pwrite(table, bytes(value | number % 16 << 4 for value in TABLE[offset : offset + size]), offset)
@@ -186,7 +189,8 @@ def verify(mount: Path, local: Path) -> None:
             checker.feed(read_file(mount / name, mode))
             assert_same(checker.incomplete, b"", f"the end of {name}")
             for record in local.glob(f"{name}.*"):
-                acknowledged, found = int(record.read_text() or 0), checker.counts.get(int(record.suffix[1:]), 0)
+                acknowledged = int(record.read_text() or 0)
+                found = checker.counts.get(int(record.suffix[1:]), 0)
                 assert found - acknowledged in (0, 1), f"{record.name}: {found} lines, {acknowledged} acknowledged"
     for protocol in LOCK_PROTOCOLS:
         with opened(local / protocol, os.O_RDWR) as descriptor:

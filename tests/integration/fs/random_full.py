@@ -29,7 +29,9 @@ def write_and_end(path: Path, flags: int, offset: int, data: bytes, ending: str)
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
-            descriptor, accepted, failed = os.open(path, os.O_WRONLY | flags), 0, False
+            descriptor = os.open(path, os.O_WRONLY | flags)
+            accepted = 0
+            failed = False
             try:
                 accepted = os.pwrite(descriptor, data, offset)
             except OSError as error:
@@ -88,12 +90,15 @@ def main(seed: int, mounts: list[Path], what: str) -> None:
         contents[name] = b""
 
     for _ in steps():
-        side, name = rng.randrange(2), rng.choice(FILES)
-        path, old = mounts[side] / name, contents[name]
+        side = rng.randrange(2)
+        name = rng.choice(FILES)
+        path = mounts[side] / name
+        old = contents[name]
         if rng.random() < 0.1:
             empty(side, name)
             continue
-        flags, ending = rng.choice((0, 0, 0, os.O_DIRECT, os.O_APPEND)), rng.choice(ENDINGS)
+        flags = rng.choice((0, 0, 0, os.O_DIRECT, os.O_APPEND))
+        ending = rng.choice(ENDINGS)
         offset = len(old) if flags == os.O_APPEND else rng.choice((len(old), rng.randint(0, len(old))))
         data = rng.randbytes(rng.choice(SIZES[:-1] if flags == os.O_APPEND else SIZES))
         with ExitStack() as stack:

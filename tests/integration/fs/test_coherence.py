@@ -141,7 +141,8 @@ def test_lock_holder_sees_current_attributes(here: Path, there: Path) -> None:
 
 def test_name_to_handle_at_is_not_supported(here: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    handle, mount_id = ctypes.create_string_buffer(struct.pack("I", 128), 136), ctypes.c_int()
+    handle = ctypes.create_string_buffer(struct.pack("I", 128), 136)
+    mount_id = ctypes.c_int()
     assert libc.name_to_handle_at(-1, bytes(here), handle, ctypes.byref(mount_id), 0) == -1
     assert ctypes.get_errno() == errno.EOPNOTSUPP
 

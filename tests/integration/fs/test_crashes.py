@@ -49,7 +49,8 @@ class Load:
     """
 
     def __init__(self, mounted: MountedFilesystem, directory: Path) -> None:
-        script, mounts = "tests.integration.fs.load", (mounted.one, mounted.other)
+        script = "tests.integration.fs.load"
+        mounts = (mounted.one, mounted.other)
         commands = [
             ["-m", script, str(SEED + n), mounts[n % 2] / f"w{n}", mounts[1 - n % 2] / f"w{n}", directory / f"w{n}"]
             for n in range(4)
@@ -251,7 +252,8 @@ def test_mount_serves_during_shutdown_of_its_node_until_it_is_unmounted_or_stall
         command = ["dd", "if=/dev/zero", f"of={mounted.one / name}", "bs=100k", "count=1", "conv=fsync"]
         return subprocess.run(command, capture_output=True, timeout=90).returncode
 
-    served, away = identity(files.data_process(mounted.one)), mounted.objects.with_name("away")
+    served = identity(files.data_process(mounted.one))
+    away = mounted.objects.with_name("away")
     for process in (files.playground.identity("keeper"), files.playground.identity("volumehost"), served):
         assert process is not None
         send(process, signal.SIGTERM)

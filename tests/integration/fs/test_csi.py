@@ -198,7 +198,8 @@ def test_csi_sanity_suite_passes(driver: Driver) -> None:
 
 
 def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without_the_source(driver: Driver) -> None:
-    source, data = driver.create("original", uid="70"), os.urandom(MiB)
+    source = driver.create("original", uid="70")
+    data = os.urandom(MiB)
     with driver.published(source) as pod, ThreadPoolExecutor(8) as pool:
         (pod / "file").write_bytes(data)
         snapshots = list(pool.map(driver.snapshot, ("s1", "s2", "s3"), [source] * 3))
@@ -224,7 +225,8 @@ def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without
 @pytest.mark.slow
 def test_volumes_are_copied_between_file_systems(driver: Driver) -> None:
     driver.files.on_cluster(lambda cluster: lifecycle.create(cluster, "second", store="", options={}))
-    source, data = driver.create("alone", filesystem="second"), os.urandom(MiB)
+    source = driver.create("alone", filesystem="second")
+    data = os.urandom(MiB)
     with driver.published(source) as pod:
         (pod / "file").write_bytes(data)
         snapshot = driver.snapshot("last", source)
@@ -267,7 +269,8 @@ def test_manual_volumes_and_snapshots_can_be_sources_if_they_are_quota_directori
 
 
 def test_pods_share_one_mount_that_is_removed_with_last_pod(driver: Driver) -> None:
-    one, other = driver.create("one"), driver.create("other")
+    one = driver.create("one")
+    other = driver.create("other")
     with ThreadPoolExecutor(6) as pool:
         *pods, stranger = pool.map(driver.publish, [one] * 5 + [other], "abcdef")
         assert len(driver.served()) == 1
@@ -384,13 +387,16 @@ def test_storage_class_sets_owner_and_mode_of_the_root(driver: Driver) -> None:
 
 
 def test_static_volume_names_a_nested_directory_but_no_symbolic_link(driver: Driver, tmp_path: Path) -> None:
-    tenant, neighbor = driver.create("tenant"), driver.create("neighbor")
-    pod, other = driver.publish(tenant, "tenant"), driver.publish(neighbor, "neighbor")
+    tenant = driver.create("tenant")
+    neighbor = driver.create("neighbor")
+    pod = driver.publish(tenant, "tenant")
+    other = driver.publish(neighbor, "neighbor")
     for directory in (pod / "a" / "b", other / "b", tmp_path / "b"):
         directory.mkdir(parents=True)
     (pod / "sideways").symlink_to("../neighbor")
     (pod / "outside").symlink_to(tmp_path)
-    group, nested = capability(volume_mount_group="2000"), f"/{FILESYSTEM}/tenant/a/b"
+    group = capability(volume_mount_group="2000")
+    nested = f"/{FILESYSTEM}/tenant/a/b"
     part = driver.publish(nested, "nested", group)
     (part / "file").touch()
     assert os.listdir(pod / "a" / "b") == ["file"]
@@ -454,7 +460,8 @@ def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: 
     The MDS must learn that the old mount is released even if it is unavailable at first.
     """
     volume = driver.create("lost")
-    old, kept = driver.publish(volume, "old"), driver.publish(volume, "kept")
+    old = driver.publish(volume, "old")
+    kept = driver.publish(volume, "kept")
     (old / "file").write_text("kept")
     files.kill("volumehost", "keeper", driver.served()[0].pid)
     files.heal()

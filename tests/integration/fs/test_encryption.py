@@ -61,7 +61,8 @@ def search(needles: list[bytes], *directories: Path) -> dict[bytes, set[Path]]:
 def test_plaintext_is_on_no_disk_unless_the_file_system_is_plain(
     files: FsPlayground, name: str, tmp_path: Path
 ) -> None:
-    layout, metric = files.playground.layout(), partial(files.worker_metric, filesystem=name)
+    layout = files.playground.layout()
+    metric = partial(files.worker_metric, filesystem=name)
     sizes = dict(zip(KINDS, (KiB, 100 * KiB, 200 * KiB, 9 * MiB + 5, 64 * KiB), strict=True))
     contents = {kind: text(name, kind, size) for kind, size in sizes.items()}
     needles = {kind: data[:64] for kind, data in contents.items()}
@@ -136,7 +137,8 @@ def test_load_survives_crashes_a_rotation_and_a_missing_key_and_no_key_leaks(
     def needed() -> dict[str, str]:
         return {each["key"]: each["state"] for each in files.data("key", "list") if each["filesystems"]}
 
-    layout, old = files.playground.layout(), keyring.load(files.folder / "keys.json")
+    layout = files.playground.layout()
+    old = keyring.load(files.folder / "keys.json")
     both = keyring.with_new_key(old, os.urandom(32))
     new = Keyring(both.active, {both.active: both.keys[both.active]})
     follow(files, "guide", "encrypt-data", "Shared files without Kubernetes")

@@ -51,14 +51,16 @@ def fill(directory: Path) -> None:
 def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
-    layout, directory = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
+    layout = files.playground.layout()
+    directory = files.playground.directory / "metaserver1" / "copysets"
     log = layout.logs / "metaserver1.log"
     files.curve("scheduler", "disable", "leader")
     with ExitStack() as undo:
         undo.callback(files.curve, "scheduler", "enable", "leader")
         undo.enter_context(on_a_small_disk(files, directory))
         files.heal()
-        process, values = files.playground.identity("metaserver1"), []
+        process = files.playground.identity("metaserver1")
+        values = []
 
         def set_one() -> bool:
             values.append(os.urandom(60_000))
@@ -86,7 +88,8 @@ def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(
 def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
-    layout, directory = files.playground.layout(), files.playground.directory / "metaserver1"
+    layout = files.playground.layout()
+    directory = files.playground.directory / "metaserver1"
     log = layout.logs / "metaserver1.log"
     os.setxattr(mounted.one, "user.before", b"1")
     settle(mounted.one)

@@ -41,7 +41,8 @@ class FileCreator:
     """A process that creates files named 0, 1, ... under a lease as fast as it can."""
 
     def __init__(self, files: FsPlayground, directory: Path, log: Path) -> None:
-        self._files, self._log = files, log
+        self._files = files
+        self._log = log
         with log.open("w") as out:
             self._program = subprocess.Popen(
                 [sys.executable, "-c", MAKER, directory], stdin=subprocess.PIPE, stdout=out, stderr=out
@@ -99,7 +100,8 @@ def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
     directory = Path("a", "b")
     maker = FileCreator(files, mounted.one / directory, tmp_path / "log")
     maker.goes_on()
-    synced, opened = maker.made(), os.open(mounted.one / directory, os.O_DIRECTORY)
+    synced = maker.made()
+    opened = os.open(mounted.one / directory, os.O_DIRECTORY)
     os.fsync(opened)
     os.close(opened)
     maker.goes_on()
@@ -116,7 +118,8 @@ def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
 def test_mount_with_a_read_lease_sees_the_changes_of_another_mount_immediately(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
-    written, cached = mounted.one / "tree", mounted.other / "tree"
+    written = mounted.one / "tree"
+    cached = mounted.other / "tree"
     expected = {str(number): b"%d" % number for number in range(100)}
     written.mkdir()
     for name, data in expected.items():

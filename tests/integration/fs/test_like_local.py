@@ -22,7 +22,9 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.slow,
 ]
-OWNER, STRANGER, SECOND_GROUP = 65534, 65533, 65000
+OWNER = 65534
+STRANGER = 65533
+SECOND_GROUP = 65000
 KINDS = {
     "file": stat.S_IFREG, "directory": stat.S_IFDIR, "fifo": stat.S_IFIFO, "socket": stat.S_IFSOCK,
     "block": stat.S_IFBLK, "character": stat.S_IFCHR, "link": stat.S_IFLNK,
@@ -118,7 +120,8 @@ def outcome(directory: Path, kind: int, call: Callable[[int], object], user: int
     directory.mkdir()
     with chdir(directory):
         prepare(kind)
-        before, now = {each.st_ino: each for each in stat_all().values()}, time.time_ns()
+        before = {each.st_ino: each for each in stat_all().values()}
+        now = time.time_ns()
         # File timestamps come from the coarse clock, so wait for it to advance.
         while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= now:
             time.sleep(0.001)
@@ -128,7 +131,8 @@ def outcome(directory: Path, kind: int, call: Callable[[int], object], user: int
             except OSError as error:
                 found = {"result": errno.errorcode[error.errno or 0]}
         for name, seen in stat_all().items():
-            old, size = before.get(seen.st_ino), not stat.S_ISDIR(seen.st_mode) and seen.st_size
+            old = before.get(seen.st_ino)
+            size = not stat.S_ISDIR(seen.st_mode) and seen.st_size
             changed = old and (seen.st_mtime_ns != old.st_mtime_ns, seen.st_ctime_ns != old.st_ctime_ns)
             found[name] = (oct(seen.st_mode), seen.st_uid, seen.st_gid, seen.st_nlink, seen.st_rdev, size, changed)
     return found
@@ -136,7 +140,8 @@ def outcome(directory: Path, kind: int, call: Callable[[int], object], user: int
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_results_attributes_and_timestamps_match_local_file_system(here: Path, tmp_path: Path, kind: str) -> None:
-    calls, differences = CALLS_FOR_ALL_TYPES | (CALLS_FOR_REGULAR_FILES if kind == "file" else {}), []
+    calls = CALLS_FOR_ALL_TYPES | (CALLS_FOR_REGULAR_FILES if kind == "file" else {})
+    differences = []
     for (name, call), user in itertools.product(calls.items(), (0, OWNER, STRANGER)):
         ours, local = (outcome(place / f"{name} {user}", KINDS[kind], call, user) for place in (here, tmp_path))
         differences += [

@@ -77,7 +77,8 @@ def verify(database: MariaDb) -> int:
 
 def lose_node(files: FsPlayground, mounted: MountedFilesystem, server: subprocess.Popen[bytes]) -> None:
     """Kill the server and the first mount, destroy all that the mount has on the node's disk, and fence it."""
-    process, state = files.data_process(mounted.one), folder_of(files, mounted.one)
+    process = files.data_process(mounted.one)
+    state = folder_of(files, mounted.one)
     # The data process stops first, so that it cannot flush the files that the dying server closes.
     os.kill(process, signal.SIGSTOP)
     server.kill()
@@ -92,7 +93,8 @@ def test_mariadb_loses_no_acknowledged_commit_with_its_node(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     database = MariaDb(files.folder / f"{mounted.name}-server")
-    script, output = tmp_path / "load.sql", tmp_path / "load.out"
+    script = tmp_path / "load.sql"
+    output = tmp_path / "load.out"
     script.write_text("".join(map(transaction, range(1, 100_000))))
 
     def acknowledged() -> int:

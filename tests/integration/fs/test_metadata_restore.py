@@ -74,7 +74,8 @@ async def through_a_restore(files: FsPlayground, cluster: Cluster, backup: Path,
         )
         await volume.refresh()
         await volume.write(GiB, block(volume.path))
-    late, idle = await made(cluster, "/late", 2 * GiB), await made(cluster, "/idle", 4 * GiB)
+    late = await made(cluster, "/late", 2 * GiB)
+    idle = await made(cluster, "/idle", 4 * GiB)
     await late.write(0, block("late"))
     await idle.write(GiB + CHUNK_SIZE, block("idle"))
     for volume in (quiet, idle):
@@ -93,7 +94,8 @@ async def through_a_restore(files: FsPlayground, cluster: Cluster, backup: Path,
     await asyncio.to_thread(lose_etcd, files)
     while await reasons(cluster) != ["metadata_lost"]:
         await asyncio.sleep(0.5)
-    whole, broken = backup.read_bytes(), backup.with_name("broken")
+    whole = backup.read_bytes()
+    broken = backup.with_name("broken")
     broken.write_bytes(whole[:9000] + bytes([whole[9000] ^ 1]) + whole[9001:])
     assert "checksum" in (await curve("metadata", "restore", broken, status=1)).stderr
     assert await reasons(cluster) == ["metadata_lost"]

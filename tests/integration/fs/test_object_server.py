@@ -25,7 +25,8 @@ class Server:
     """An object server process that stores objects in a local directory."""
 
     def __init__(self, files: FsPlayground, folder: Path) -> None:
-        self.data, self._config = folder / "data", folder / "objectserver.yaml"
+        self.data = folder / "data"
+        self._config = folder / "objectserver.yaml"
         self.data.mkdir()
         with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
             listen, self._http = (f"127.0.0.1:{each.getsockname()[1]}" for each in (one, other))

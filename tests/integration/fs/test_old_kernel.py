@@ -162,7 +162,8 @@ def test_upgrade_of_a_mount_fails_no_waiting_lock_or_stalled_change(
     files.kill(files.data_process(mounted.one))
     assert lost.wait(TIMEOUT) == errno.EIO
 
-    waiter, cancelled = start_waiter(), start_waiter()
+    waiter = start_waiter()
+    cancelled = start_waiter()
     changers = [start(CHANGER, mounted.one / how, how) for how in ("append", "link")]
     for changer in changers:
         expect(changer, "opened")

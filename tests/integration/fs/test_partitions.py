@@ -63,7 +63,8 @@ def test_guide_spreads_claims_over_copysets_that_survive_a_killed_metaserver(
         with pytest.raises(OSError, match=os.strerror(errno.EXDEV)):
             (shared.one / "b/file").rename(shared.one / "c/moved")
         until(lambda: files.worker_metric("curve_fs_partition_files", filesystem="shared", partition="2") == 3)
-        layout, members = files.playground.layout(), files.locate("shared")[1]
+        layout = files.playground.layout()
+        members = files.locate("shared")[1]
         assert any(read_metric(layout, each, "curve_metaserver_requests_total", partition="1") for each in members)
 
         files.kill(members[0])

@@ -47,7 +47,8 @@ class Database:
     """A database cluster in a claim, and the record of which transactions it has acknowledged."""
 
     def __init__(self, space: Claim, local: Path) -> None:
-        self._space, self._local = space, local
+        self._space = space
+        self._local = local
         self._server: subprocess.Popen[bytes] | None = None
         self._psql = [program("psql"), "-XAtq", "-v", "ON_ERROR_STOP=1", "-h", local, "-U", "postgres"]
         self._batches = 0
@@ -133,7 +134,8 @@ class Database:
         """Kills the server while one session commits and another has uncommitted rows in the table's file."""
         batches = range(self._batches + 1, self._batches + 1000)
         self._batches = batches[-1]
-        script, output = self._local / "load.sql", self._local / "load.out"
+        script = self._local / "load.sql"
+        output = self._local / "load.out"
         script.write_text(self._transactions(batches))
 
         def wait_for_commits(count: int) -> None:
@@ -167,7 +169,8 @@ class Database:
         assert not present - self._acknowledged - self._in_doubt, "corrupt: uncommitted rows are visible"
         assert all(counts == [str(ROWS)] * 2 for _, *counts in rows), f"corrupt: incomplete transactions in {rows}"
         assert self.query("select batches from total") == [str(len(present))], "the two tables differ"
-        self._acknowledged, self._in_doubt = present, set()
+        self._acknowledged = present
+        self._in_doubt = set()
         checks = "select * from verify_heapam('item'); select * from verify_heapam('total');"
         assert not self.query(checks + "select bt_index_parent_check('item_pkey', true)"), "amcheck found corruption"
 

@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
-    name, one, other = mounted.name, mounted.one, mounted.other
+    name = mounted.name
+    one = mounted.one
+    other = mounted.other
     files.curve("fs", "quota", name, "--directory", "claim", "--size", "2Mi")
     (one / "claim" / "first").write_bytes(bytes(MiB + 1))
     (one / "outside").write_bytes(bytes(3 * MiB))

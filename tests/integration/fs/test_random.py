@@ -32,7 +32,8 @@ class Program:
     """A process that runs one of the `random_*.py` scripts, and exits with an error when a check fails."""
 
     def __init__(self, script: str, seed: int, arguments: tuple[object, ...], directory: Path) -> None:
-        self.script, self.arguments = script, arguments
+        self.script = script
+        self.arguments = arguments
         self.log = directory / f"{script}-{seed}.out"
         command = [sys.executable, "-m", f"tests.integration.fs.random_{script}", str(seed)]
         with self.log.open("a") as out:

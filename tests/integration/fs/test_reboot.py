@@ -24,7 +24,8 @@ from tests.integration.fs.test_leases import FileCreator, whole_files
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
 DATA = random.Random(1).randbytes(MiB + 12345)
-_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
+_SHUTDOWN = 0x8004587D
+_NO_LOG_FLUSH = 2
 
 
 def root_of(files: FsPlayground) -> Path:
@@ -72,7 +73,8 @@ def lose_mount(files: FsPlayground, pid: int, *others: str) -> None:
 
 
 def test_lost_mount_keeps_synced_writes_and_frees_the_rest(files: FsPlayground, mounted: MountedFilesystem) -> None:
-    pid, name = files.data_process(mounted.one), folder_of(files, mounted.one).name
+    pid = files.data_process(mounted.one)
+    name = folder_of(files, mounted.one).name
     with unclosed(mounted.one / "file") as (file,):
         os.write(file, DATA)
         os.fsync(file)
@@ -121,7 +123,9 @@ class Disk:
     """A separate ext4 file system mounted at the volume host's root directory."""
 
     def __init__(self, files: FsPlayground, image: Path) -> None:
-        self._files, self._image, self.root = files, image, root_of(files)
+        self._files = files
+        self._image = image
+        self.root = root_of(files)
         with image.open("wb") as file:
             file.truncate(512 * MiB)
         subprocess.run(["mkfs.ext4", "-q", image], check=True)
@@ -160,7 +164,9 @@ def test_power_loss_keeps_synced_writes_and_cache_and_frees_the_rest(
     files: FsPlayground, disk: Disk, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     unmount(files, mounted.other)
-    here, pid, old = mounted.one, files.data_process(mounted.one), folder_of(files, mounted.one).name
+    here = mounted.one
+    pid = files.data_process(mounted.one)
+    old = folder_of(files, mounted.one).name
     for name in ("kept", "changed"):
         (here / name).write_bytes(DATA)
     (kept,) = mounted.objects.glob(f"*/{(here / 'kept').stat().st_ino}_*")

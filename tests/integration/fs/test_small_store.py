@@ -22,7 +22,8 @@ MDS = {"over_provisioning": 4, "min_volume_size": STORE_SIZE, "volume_granularit
 
 
 def test_neighbour_of_a_rewriting_claim_never_runs_out_of_space(own_files: FsPlayground) -> None:
-    files, layout = own_files, own_files.playground.layout()
+    files = own_files
+    layout = own_files.playground.layout()
     with volume_store(layout, "small", STORE_SIZE) as store:
         # With the default retention period, only early collection frees anything during the test.
         files.on_cluster(lambda cluster: lifecycle.create(cluster, "small", store=store, options={}))

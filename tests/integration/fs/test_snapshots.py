@@ -67,7 +67,9 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
             await quotas.delete(cluster, mounted.name, name, to_trash=False)
 
     files.on_cluster(prepare)
-    completed, stop, taken = [], threading.Event(), []
+    completed = []
+    stop = threading.Event()
+    taken = []
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write_numbers, mounted.one, completed, stop)
         try:
@@ -102,7 +104,9 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
 def test_guide_works_as_written_and_snapshots_survive_an_import(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
-    name, old, new = mounted.name, os.urandom(100 * KiB), os.urandom(100 * KiB)
+    name = mounted.name
+    old = os.urandom(100 * KiB)
+    new = os.urandom(100 * KiB)
     run = partial(follow, files, name)
     files.on_cluster(lambda cluster: quotas.create(cluster, name, "project", max_bytes=0))
     (mounted.one / "project" / "file").write_bytes(old)

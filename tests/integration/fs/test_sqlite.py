@@ -104,7 +104,8 @@ class Database:
         assert all(count == ROWS for count in present.values()), f"corrupt: incomplete transactions in {present}"
         assert all(data == payload(batch, number) for batch, number, data in rows), "the content of a row differs"
         assert accounts == [(len(present),)] * 3, "the two tables differ"
-        self._acknowledged, self._in_doubt = set(present), set()
+        self._acknowledged = set(present)
+        self._in_doubt = set()
 
 
 @pytest.fixture(scope="module")
@@ -131,7 +132,8 @@ def test_sqlite_recovers_on_the_other_mount_after_kill_9(space: Claim, tmp_path:
 
 def test_sqlite_rolls_back_a_hot_journal_that_the_other_mount_has_seen_empty(space: Claim, tmp_path: Path) -> None:
     for number in range(4):
-        side, database = number % 2, Database(space, tmp_path)
+        side = number % 2
+        database = Database(space, tmp_path)
         command = [sys.executable, "-c", INTERRUPTED_WRITER, database.paths[side]]
         with (
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer,

@@ -105,15 +105,19 @@ class Servers:
     """Object server processes, keyed by address in `running`. Like a pod, each new one gets a new address."""
 
     def __init__(self, files: FsPlayground, directory: Path) -> None:
-        self.service, self.running = Service(), dict[str, subprocess.Popen[bytes]]()
-        self._files, self._folder, self._path = files, directory, f"/{directory.name}"
+        self.service = Service()
+        self.running = dict[str, subprocess.Popen[bytes]]()
+        self._files = files
+        self._folder = directory
+        self._path = f"/{directory.name}"
         self.volume = pb.VolumeRef(path=self._path)
         self.like = yaml.safe_load(next(files.playground.directory.rglob("metaserver1*.yaml")).read_text())
         request = pb.CreateVolumeRequest(path=self._path, size=GiB, labels={VOLUME_LABEL: "test"})
         files.on_cluster(lambda cluster: cluster.mds.namespace.CreateVolume(request))
 
     def start(self) -> str:
-        address, file = f"127.0.0.1:{free_ports(1)[0]}", self._folder / "objectserver.yaml"
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        file = self._folder / "objectserver.yaml"
         mds = load_client_config(self._files.playground.layout().client_file).mds
         volume = {"path": self._path, "mds": mds, "service": self.service.address}
         config = {"volume": volume, "listen": address, "advertise": address, "http": "127.0.0.1:0"}
@@ -211,7 +215,8 @@ def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers
 def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(
     files: FsPlayground, servers: Servers
 ) -> None:
-    path, data = servers.volume.path, random.Random(0).randbytes(5_000_000)
+    path = servers.volume.path
+    data = random.Random(0).randbytes(5_000_000)
 
     async def damage(cluster: Cluster) -> None:
         async with maintenance.open_exclusively(cluster, path) as volume:

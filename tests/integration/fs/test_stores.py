@@ -29,8 +29,11 @@ MDS = {"over_provisioning": 4}
 def test_data_moves_from_a_directory_to_a_volume_under_load_and_then_to_s3(
     own_files: FsPlayground, s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files, layout, data = own_files, own_files.playground.layout(), os.urandom(5 * MiB)
-    guide, bucket = partial(follow, files, "moving"), tmp_path / "bucket"
+    files = own_files
+    layout = own_files.playground.layout()
+    data = os.urandom(5 * MiB)
+    guide = partial(follow, files, "moving")
+    bucket = tmp_path / "bucket"
     with volume_store(layout, "second", GiB, 64 * KiB) as second:
         with files.made("moving") as mounted:
             (mounted.one / "old").write_bytes(data)

@@ -56,7 +56,9 @@ class Namespace:
         self.claims: list[str] = []
         self.trashed: list[str] = []
         self.deletions = 0
-        self._files, self._filesystem, self._name = files, filesystem, name
+        self._files = files
+        self._filesystem = filesystem
+        self._name = name
         self._numbers = itertools.count()
 
     def new_name(self) -> str:
@@ -254,7 +256,10 @@ def run_tenants(files: FsPlayground, mounted: MountedFilesystem) -> None:
     tenant.create()
     until(lambda: report().limit)
 
-    rng, snapshots, refusals, stop = random.Random(1), list[str](), Counter[str](), threading.Event()
+    rng = random.Random(1)
+    snapshots = list[str]()
+    refusals = Counter[str]()
+    stop = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         longest_wait = pool.submit(work_within_quota, neighbour, stop)
         try:

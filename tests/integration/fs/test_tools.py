@@ -32,7 +32,8 @@ def settle(folder: Path) -> None:
 def test_imported_dump_becomes_independent_file_system(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
-    one, file = mounted.one, tmp_path / "curvefs.dump"
+    one = mounted.one
+    file = tmp_path / "curvefs.dump"
     files.curve("fs", "quota", mounted.name, "--directory", "tree", "--size", "8Mi")
     (one / "tree" / "large").write_bytes(DATA)
     os.link(one / "tree" / "large", one / "tree" / "link")

@@ -53,7 +53,8 @@ def rotate(directory: Path) -> None:
 
 
 def expired_invalidations(files: FsPlayground) -> float:
-    name, layout = "curve_metaserver_invalidations_total", files.playground.layout()
+    name = "curve_metaserver_invalidations_total"
+    layout = files.playground.layout()
     return sum(read_metric(layout, server, name, outcome="expired") for server in METASERVERS)
 
 
@@ -238,7 +239,8 @@ def cache_current(mounted: MountedFilesystem) -> int:
 def test_frozen_mount_delays_a_change_only_until_its_cache_times_out(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
-    process, before = files.data_process(mounted.other), expired_invalidations(files)
+    process = files.data_process(mounted.other)
+    before = expired_invalidations(files)
     old = cache_current(mounted)
     os.kill(process, signal.SIGSTOP)
     try:
@@ -275,7 +277,8 @@ def test_rename_is_seen_although_a_thread_processes_its_lookup_late(
     mounted: MountedFilesystem, is_known: bool, starved_for: float, change_after: float
 ) -> None:
     """Sending the request uses up the reader's share of a busy CPU, so it cannot run when the reply comes."""
-    current, cpu = mounted.other / "current", max(os.sched_getaffinity(0))
+    current = mounted.other / "current"
+    cpu = max(os.sched_getaffinity(0))
 
     def start(script: str, argument: object) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-c", script, str(argument), str(cpu)]

@@ -61,7 +61,8 @@ def create(path: Path, size: int) -> bytes:
 
 def test_reading_after_the_documented_warmup_needs_no_object(files: FsPlayground, mounted: MountedFilesystem) -> None:
     sizes = {"large": 40 * MiB + 5, "tiny": 100, "empty": 0} | {f"a/b/{n}": 70 * KiB + n for n in range(20)}
-    source, models = mounted.one / "models", mounted.other / "models"
+    source = mounted.one / "models"
+    models = mounted.other / "models"
     contents = {name: create(source / name, size) for name, size in sizes.items()}
     (source / "hard link").hardlink_to(source / "large")
     (source / "symbolic link").symlink_to("../cold")
@@ -78,7 +79,8 @@ def test_reading_after_the_documented_warmup_needs_no_object(files: FsPlayground
         done = curve(*(models if word == "/models" else word for word in words[1:]))
         assert "21 of 21 files" in done.stdout and "(100 %)" in done.stdout
         assert ("warming up: " in done.stderr) == (words == warm)
-    total, layout = sum(sizes.values()) - sizes["tiny"], files.playground.layout()
+    total = sum(sizes.values()) - sizes["tiny"]
+    layout = files.playground.layout()
     until(
         lambda: (
             read_metric(layout, "volumehost", "curve_fs_store_bytes_total", operation="read", filesystem=mounted.name)
@@ -128,7 +130,8 @@ def test_warmup_reaches_only_files_that_the_caller_can_read(here: Path, there: P
 
 
 def test_stalled_warmups_block_nobody_and_survive_a_crash(files: FsPlayground, mounted: MountedFilesystem) -> None:
-    data, path = create(mounted.one / "warm", MiB), mounted.other / "cold"
+    data = create(mounted.one / "warm", MiB)
+    path = mounted.other / "cold"
     create(mounted.one / "cold", MiB)
     warmup.warm_up(str(mounted.other / "warm"), print)
     process = files.data_process(mounted.other)

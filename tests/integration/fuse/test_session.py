@@ -39,7 +39,9 @@ def own_mounts() -> None:
     if os.geteuid() != 0 or not Path("/dev/fuse").exists():
         pytest.fail("root and /dev/fuse are needed")
     libc = ctypes.CDLL(None, use_errno=True)
-    new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
+    new_namespace = 0x20000
+    recursive = 0x4000
+    private = 0x40000
     if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
         pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
 
@@ -213,7 +215,8 @@ async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path
         first.abandon()
         await until(lambda: first.inflight == 0)
         assert ops.writes == [], "an abandoned request was carried out"
-        before, ops.asked = ops.asked, []
+        before = ops.asked
+        ops.asked = []
         ops.gate.set()
         second = found.make(ops, parameters=first.parameters)
         second.start(takeover=True)
@@ -273,7 +276,8 @@ async def test_successor_runs_the_requests_that_the_kernel_cannot_resend(tmp_pat
         first = found.make(ops, parameters=masked)
         first.start()
         ops.gate.clear()
-        size, count = MiB - 4096, 5
+        size = MiB - 4096
+        count = 5
 
         def write(offset: int) -> int:
             fd = os.open(found.file, os.O_WRONLY)
@@ -289,7 +293,8 @@ async def test_successor_runs_the_requests_that_the_kernel_cannot_resend(tmp_pat
         requests = first.give_up_unanswered()
         first.abandon()
         await until(lambda: first.inflight == 0)
-        before, ops.asked = ops.asked, []
+        before = ops.asked
+        ops.asked = []
         ops.gate.set()
         second = found.make(ops, parameters=masked, slabs=1)
         second.start(takeover=True, inherited=requests)

@@ -54,7 +54,8 @@ class MdsProcess:
         self.process.send_signal(number)
 
     def end(self, number: signal.Signals = signal.SIGKILL, timeout: float = 20) -> int:
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         if process is None:
             return 0
         process.send_signal(number)
@@ -80,7 +81,8 @@ class MdsTrio:
     """The certificate of the fake chunkservers' data ports."""
 
     def __init__(self, directory: Path, endpoints: list[str], prefix: str, count: int = 3, **settings: Any) -> None:
-        self.directory, self.prefix = directory, prefix
+        self.directory = directory
+        self.prefix = prefix
         self.keyring = Keyring.generate()
         self.keyring.save(directory / "keyring.json")
         ports = free_ports(2 * count)
@@ -155,7 +157,9 @@ class FakeChunkServer:
     """
 
     def __init__(self, trio: MdsTrio, groups: Groups, zone: str) -> None:
-        self.trio, self.groups, self.zone = trio, groups, zone
+        self.trio = trio
+        self.groups = groups
+        self.zone = zone
         self.client = trio.client()
         self.server = Server(verifier=TokenVerifier(trio.keyring), tls=trio.server_tls)
         self.server.handle(MessageType.ALLOCATE, self._confirm, scope="cluster")
@@ -164,14 +168,17 @@ class FakeChunkServer:
         self.server.handle(MessageType.FENCE, self._fence, scope="cluster")
         self.server.handle(MessageType.DELETE_VOLUME, self._delete, scope="cluster")
         self.uuid = uuid.uuid4().hex
-        self.id, self.secret, self.address = 0, "", ""
+        self.id = 0
+        self.secret = ""
+        self.address = ""
         self.replicas: set[tuple[int, int]] = set()
         self._beating: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         self.address = f"127.0.0.1:{await self.server.start('127.0.0.1', 0)}"
         reply = await self.client.topology.RegisterChunkServer(self.registration(), timeout=20)
-        self.id, self.secret = reply.chunkserver_id, reply.secret
+        self.id = reply.chunkserver_id
+        self.secret = reply.secret
         self._beating = asyncio.create_task(self._beat())
 
     def registration(self) -> pb.RegisterChunkServerRequest:

@@ -34,7 +34,8 @@ class LeaderStore:
     """A store, with a function that revokes its leadership."""
 
     def __init__(self, store: Store, depose: Callable[[], Any]) -> None:
-        self.store, self.depose = store, depose
+        self.store = store
+        self.depose = depose
 
 
 @pytest.fixture(params=["memory", "etcd"])

@@ -49,10 +49,12 @@ RELAY = "/curve.mds.v1.Relay/Call"
 
 @pytest.fixture
 def certificates(tmp_path: Path) -> dict[str, TlsFiles]:
-    now, made = datetime.now(UTC), {}
+    now = datetime.now(UTC)
+    made = {}
     authority = tls.new_authority("test", now)
     for name, sans in NAMES.items():
-        pair, directory = tls.issue(authority, name, sans, now), tmp_path / "tls" / name
+        pair = tls.issue(authority, name, sans, now)
+        directory = tmp_path / "tls" / name
         directory.mkdir(parents=True)
         made[name] = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
         made[name].ca.write_bytes(authority.bundle())
@@ -195,7 +197,8 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
 
 
 async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
-    admin, server = clients["admin"].namespace, clients["chunkserver"].namespace
+    admin = clients["admin"].namespace
+    server = clients["chunkserver"].namespace
     for path, labels, expected in (("/other", {}, PermissionDenied), ("/store", {VOLUME_LABEL: "f"}, None)):
         number = (await admin.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB, labels=labels))).volume.id
         ref = pb.VolumeRef(path=path)

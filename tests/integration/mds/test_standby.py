@@ -166,7 +166,10 @@ async def test_candidate_that_cannot_commit_keeps_its_tables(scene: Scene) -> No
 
 @pytest.mark.slow
 async def test_loading_many_records_lets_other_tasks_run(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    count, uninterrupted, longest, put = 12_000, 0, 0, Tables.put
+    count = 12_000
+    uninterrupted = 0
+    longest = 0
+    put = Tables.put
     for start in range(0, count, MAX_CHANGES):
         await scene.put(*map(segment, range(start, start + MAX_CHANGES)))
 

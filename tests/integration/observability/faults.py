@@ -107,7 +107,8 @@ def full_claim(site: Site) -> Iterator[None]:
 @contextmanager
 def broken_backup_store(site: Site) -> Iterator[None]:
     """Replace the directory of the backups with a file, so that every request to the store fails."""
-    store, saved = site.folder / "backups", site.folder / "saved-backups"
+    store = site.folder / "backups"
+    saved = site.folder / "saved-backups"
     store.rename(saved)
     store.touch()
     try:

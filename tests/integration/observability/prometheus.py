@@ -57,7 +57,8 @@ class Prometheus:
         for series in self.get("query_range", query=rule["expr"], start=int(start), end=end, step=step)["result"]:
             since = previous = 0
             for now, _ in series["values"]:
-                since, previous = since if now - previous == step else now, now
+                since = since if now - previous == step else now
+                previous = now
                 if now - since >= seconds(rule["for"]):
                     return True
         return False
@@ -79,7 +80,8 @@ def running_prometheus(directory: Path, targets: Mapping[str, str], speed: float
     rules = [sped_up(rule, speed) for rule in RULES.values()]
     (directory / "rules.json").write_text(json.dumps({"groups": [{"name": "curve", "rules": rules}]}))
     (directory / "config.json").write_text(json.dumps(config))
-    address, log = f"127.0.0.1:{free_ports(1)[0]}", directory / "prometheus.log"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    log = directory / "prometheus.log"
     options = ["--config.file=config.json", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
     with (
         log.open("w") as output,

@@ -98,7 +98,8 @@ async def save_incident(site: FsPlayground, page: Page) -> None:
 async def save_protection() -> None:
     """Save the protection of claims, which a playground does not have, from prepared states."""
     unreachable = protected_cluster()
-    unreachable.backups, unreachable.unknown = [], {"backups": "the bucket does not answer within 20 s"}
+    unreachable.backups = []
+    unreachable.unknown = {"backups": "the bucket does not answer within 20 s"}
     for name, state in {"healthy": protected_cluster(), "troubled": troubled_cluster(), "unknown": unreachable}.items():
         environment = Environment()
         environment.state = state

@@ -65,7 +65,8 @@ def test_rolling_upgrade_raises_no_alert(site: Site, prometheus: Prometheus) -> 
     A busy machine restarts daemons slowly, so no fixed speed of the rules is both strict and reliable. The speed is
     therefore chosen afterwards, such that the slowest restart corresponds to `RESTART_SECONDS`.
     """
-    start, slowest = time.time(), 0.0
+    start = time.time()
+    slowest = 0.0
     for name in site.metrics_addresses():
         disk = site.disk_id(name) if kind_of(name) == "chunkserver" else None
         began = time.monotonic()

@@ -42,7 +42,9 @@ def collect(site: Site) -> ClusterState:
 def wait_for_cause(site: Site, code: str, verdict: str | None, name: str = VOLUME) -> Explanation:
     """Sample until the first cause is `code` twice in a row. An empty code waits for I/O without any cause."""
     states = deque([collect(site)], maxlen=8)
-    deadline, matches, found = time.monotonic() + 90, 0, None
+    deadline = time.monotonic() + 90
+    matches = 0
+    found = None
     while matches < 2:
         assert time.monotonic() < deadline, found
         # The volume host refreshes its metrics once a second.

@@ -43,7 +43,8 @@ pytestmark = [
 ]
 HOME = "storage"
 TENANTS = ("shop", "rival")
-OWN, FOREIGN = "shop/shop-data", "rival/rival-data"
+OWN = "shop/shop-data"
+FOREIGN = "rival/rival-data"
 TENANT = """
 {apiVersion: v1, kind: ServiceAccount, metadata: {namespace: NS, name: owner}}
 ---
@@ -116,7 +117,8 @@ class Kubernetes:
     kubectl: Kubectl
 
     def write_kubeconfig(self, token: str) -> Path:
-        config, path = yaml.safe_load(self.plane.kubeconfig.read_text()), self.plane.kubeconfig.with_name("by-token")
+        config = yaml.safe_load(self.plane.kubeconfig.read_text())
+        path = self.plane.kubeconfig.with_name("by-token")
         config["users"][0]["user"] = {"token": token}
         path.write_text(json.dumps(config))
         return path
@@ -216,7 +218,8 @@ async def test_tenant_reaches_no_other_namespace_by_any_route(kubernetes: Kubern
     async with kubernetes.dashboard(actions=True) as client:
         # Being able to read the CurveCluster must not reveal the claims of others either.
         kubernetes.bind(HOME, f"{HOME}.curve-dashboard-viewer", "shop/owner")
-        viewer, tenant = kubernetes.headers("curve-dashboard-viewer"), kubernetes.headers("shop/owner")
+        viewer = kubernetes.headers("curve-dashboard-viewer")
+        tenant = kubernetes.headers("shop/owner")
         everything = await crawl(client, viewer, name=FOREIGN, target=f"disk/{disk}")
         assert [each for each in SHOWN if f"rival-{each}" not in str(everything)] == []
         assert "forbidden" not in str(everything), "the chart does not grant all that the dashboard reads"

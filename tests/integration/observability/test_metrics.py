@@ -83,7 +83,8 @@ def check_pages(site: Site) -> None:
 
 
 def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> None:
-    layout, path = site.playground.layout(), "/csi/pv-first"
+    layout = site.playground.layout()
+    path = "/csi/pv-first"
     read = partial(read_metric, layout)
     daemons = [name for name in site.metrics_addresses() if name.startswith(("mds", "volumehost"))]
 
@@ -123,7 +124,8 @@ def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> No
 
 def test_claims_that_share_a_mount_have_their_own_series(site: Site) -> None:
     read = partial(read_metric, site.playground.layout(), filesystem="metered")
-    host, worker = partial(read, "volumehost"), partial(read, "fs-worker")
+    host = partial(read, "volumehost")
+    worker = partial(read, "fs-worker")
     sizes = {"small": MiB, "large": 2 * MiB}
 
     def by_claim(source: Any, metric: str, **labels: str) -> dict[str, float]:

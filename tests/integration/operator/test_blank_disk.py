@@ -32,7 +32,9 @@ class Disk:
     """A disk image and the loop devices attached to it."""
 
     def __init__(self, directory: Path) -> None:
-        self.image, self.owner, self.data = directory / "image", directory / "owner.json", directory / "data"
+        self.image = directory / "image"
+        self.owner = directory / "owner.json"
+        self.data = directory / "data"
         self.image.write_bytes(bytes(SIZE))
         self.devices: list[str] = []
         self.belongs_to("demo")
@@ -131,7 +133,8 @@ def test_wipe_option_applies_only_to_device_name_that_never_served(drive: Disk, 
 
 @pytest.mark.parametrize("content", [b"", b"photos"])
 def test_blank_check_rejects_partitioned_disk_and_accepts_empty_partition(drive: Disk, content: bytes) -> None:
-    start, sectors = 2048, 16384
+    start = 2048
+    sectors = 16384
     table = (bytes(446) + struct.pack("<4xB3xII", 0x83, start, sectors)).ljust(510, b"\0") + b"\x55\xaa"
     drive.image.write_bytes((table.ljust(start * 512, b"\0") + content).ljust(SIZE, b"\0"))
     device = drive.attach("--partscan")

@@ -21,7 +21,8 @@ pytestmark = [
 @pytest.fixture
 def install(kubernetes: ControlPlane) -> Iterator[Callable[..., str]]:
     """Return a function that applies values below `cluster` to a release, and returns Helm's error or ""."""
-    helm, made = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"], set()
+    helm = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"]
+    made = set()
 
     def one(name: str, *settings: str) -> str:
         made.add(name)

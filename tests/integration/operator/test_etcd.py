@@ -35,14 +35,16 @@ from tests.support.fake_kubelet import FakeKubelet
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
-NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
+NAMESPACE = "members"
+NODES = ["e0", "e1", "e2"]
 
 
 class EtcdHarness:
     """A cluster whose pods run as local processes and whose reconciles are driven by the test."""
 
     def __init__(self, kube: KubeClient, pods: FakeKubelet) -> None:
-        self.kube, self.pods = kube, pods
+        self.kube = kube
+        self.pods = pods
         self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         self.status: Any = {}
 
@@ -76,7 +78,8 @@ class EtcdHarness:
         """Reconcile until the cluster is healthy with `count` ready etcd members, none of them named `without`."""
 
         def done() -> bool:
-            counted, members = self.status["daemons"]["etcd"], self.members()
+            counted = self.status["daemons"]["etcd"]
+            members = self.members()
             return counted["ready"] == counted["desired"] == len(members) == count and without not in members
 
         await self.until(lambda: done() and self.status["health"] == "Healthy")

@@ -69,7 +69,9 @@ class FilesystemHarness:
     """A namespace with the cluster `files`, whose reconciles are driven by the test."""
 
     def __init__(self, kube: KubeClient, namespace: str, pods: FakeKubelet) -> None:
-        self.kube, self.namespace, self.pods = kube, namespace, pods
+        self.kube = kube
+        self.namespace = namespace
+        self.pods = pods
         self._clusters = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         self._filesystems = FilesystemReconciler(kube, "curve:test", "test", lambda: True)
         self._mds = MdsConnection()
@@ -113,10 +115,8 @@ class FilesystemHarness:
         """Open a mount with a node certificate, before and after publishing to the node. The MDS keeps its record."""
         authority = parse_authority(await self.kube.get("v1", "Secret", "files-ca", self.namespace) or {})
         assert authority is not None and administrator.config.tls is not None
-        pair, directory = (
-            tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC)),
-            self.pods.directory,
-        )
+        pair = tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC))
+        directory = self.pods.directory
         node_certificate.store(directory / "node", pair.cert, pair.key)
         own = node_certificate.tls_files_with_fallback(administrator.config.tls, directory / "node")
         node = Cluster(administrator.config.model_copy(update={"tls": own}))
@@ -152,7 +152,8 @@ async def site(
         async with connect() as kube:
             pods = FakeKubelet(kube, namespace, tmp_path)
             # Replace cluster DNS. gRPC has its own resolver, so MDS host names are patched separately.
-            resolve, suffix = socket.getaddrinfo, f".{namespace}.svc"
+            resolve = socket.getaddrinfo
+            suffix = f".{namespace}.svc"
 
             def resolved(host: Any, *more: Any, **named: Any) -> Any:
                 service = isinstance(host, str) and host.endswith(suffix)
@@ -356,7 +357,8 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
     monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
     monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
     kept, lost = (names.chunkserver_name("files", node, "/local") for node in ("n0", "n1"))
-    block, until = b"data" * 1024, partial(site.until, names.KIND, "files")
+    block = b"data" * 1024
+    until = partial(site.until, names.KIND, "files")
 
     def is_settled(health: str, status: Any) -> bool:
         return ready(status) and status["health"] == health and condition(status, "Progressing")["status"] == "False"
@@ -607,7 +609,8 @@ async def test_second_store_is_added_drained_and_deleted(
     guides = Guides(program("kubectl"), kubernetes.kubeconfig, tmp_path)
     guides.follow("tune-a-file-system", "Add object stores", {"curve-system": site.namespace})
     await until_stores(2)
-    cluster, name = await site.cluster(), f"{1:016x}/object"
+    cluster = await site.cluster()
+    name = f"{1:016x}/object"
     async with lifecycle.admin_access(cluster, "shared") as (grant, _):
         await grant.stores(cluster).client(1).put(name, b"data")
 

@@ -19,7 +19,9 @@ pytestmark = [
     pytest.mark.timeout(400),
     pytest.mark.slow,
 ]
-SYSTEM, DRIVER, STORAGE = "curve-system", "block.csi.curve.io", "storage.k8s.io/v1"
+SYSTEM = "curve-system"
+DRIVER = "block.csi.curve.io"
+STORAGE = "storage.k8s.io/v1"
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 HIDDEN = "hunter2"
 

@@ -68,7 +68,8 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
             async with cluster.operator("first", "curve:1") as first:
                 status = await cluster.until(settled, first.assert_still_running, seconds=1200)
                 assert status["ready"] == f"{NODES + 7}/{NODES + 7}"
-                made, limit = time.monotonic() - began, (await read_metrics(first))["memory"]
+                made = time.monotonic() - began
+                limit = (await read_metrics(first))["memory"]
             # An operator that takes over an existing cluster reads all of its objects at once.
             async with cluster.operator("second", "curve:1") as second:
 
@@ -92,7 +93,8 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
             resource = await cluster.resource()
     rounds = idle["rounds_total"] - before["rounds_total"]
     each = {name: (idle[name] - before[name]) / rounds for name in ("round_seconds_sum", "cpu", "api_requests_total")}
-    limit, size = max(limit, idle["memory"]), len(json.dumps(resource, separators=(",", ":")))
+    limit = max(limit, idle["memory"])
+    size = len(json.dumps(resource, separators=(",", ":")))
     print(
         f"\n{NODES} nodes: healthy after {made:.0f} s; an idle round takes {each['round_seconds_sum']:.1f} s, "
         f"{each['cpu']:.1f} s of CPU and {each['api_requests_total']:.0f} requests; at most {limit / MiB:.0f} MiB of "

@@ -56,7 +56,8 @@ class Tenant:
     """A restricted namespace whose quota is used up by the PVC `data`, which is bound to the volume `old`."""
 
     def __init__(self, plane: ControlPlane) -> None:
-        self.plane, self.name = plane, f"tenant-{next(NUMBERS)}"
+        self.plane = plane
+        self.name = f"tenant-{next(NUMBERS)}"
         self.old = f"old-{self.name}"
         self.kubectl = Kubectl([f"--kubeconfig={plane.kubeconfig}"], self.name)
         self.system = Kubectl(self.kubectl.options, SYSTEM)

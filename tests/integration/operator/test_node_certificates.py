@@ -54,7 +54,8 @@ class CertificateHarness:
     """A namespace with the chart's RBAC objects, CA Secrets and pods to which tokens can be bound."""
 
     def __init__(self, plane: ControlPlane, directory: Path) -> None:
-        self.plane, self.folder = plane, directory
+        self.plane = plane
+        self.folder = directory
         self.config = yaml.safe_load(plane.kubeconfig.read_text())
         self.authority = authority.new_authority("curve", datetime.now(UTC))
         plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
@@ -79,7 +80,8 @@ class CertificateHarness:
         return done.stdout.strip()
 
     def api(self, account: str, bound_to: str = "") -> RestClient:
-        cluster, directory = self.config["clusters"][0]["cluster"], self.folder / f"{account}-{bound_to}"
+        cluster = self.config["clusters"][0]["cluster"]
+        directory = self.folder / f"{account}-{bound_to}"
         directory.mkdir(exist_ok=True)
         (directory / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
         (directory / "token").write_text(self.token(account, bound_to))

@@ -32,7 +32,8 @@ class Installation:
     """A new virtual environment with the wheel. Its programs cannot see the checkout."""
 
     def __init__(self, directory: Path, requirement: str) -> None:
-        self.directory, self.bin = directory, directory / "venv" / "bin"
+        self.directory = directory
+        self.bin = directory / "venv" / "bin"
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "CURVE_"))}
         self.environment = inherited | {"PATH": f"{self.bin}:{program('kubectl').parent}:{os.defpath}"}
         self.run(sys.executable, "-m", "venv", "--without-pip", self.bin.parent)
@@ -98,7 +99,8 @@ def test_chart_is_installed_and_works_with_the_operator_and_the_plugin_of_the_wh
     for name in ("n0", "n1", "n2"):
         labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
         plane.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}})
-    site, image = Namespace(plane, "curve-system", tmp_path), f"{REGISTRY}/curve:{VERSION}"
+    site = Namespace(plane, "curve-system", tmp_path)
+    image = f"{REGISTRY}/curve:{VERSION}"
 
     assert site.helm("install", "curve", release.package_chart(program("helm"), REGISTRY, tmp_path)) == ""
 

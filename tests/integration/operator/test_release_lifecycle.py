@@ -53,7 +53,9 @@ class Namespace:
     """A namespace in which a test runs Helm, kubectl and the operator's commands."""
 
     def __init__(self, plane: ControlPlane, name: str, directory: Path) -> None:
-        self.plane, self.name, self.directory = plane, name, directory
+        self.plane = plane
+        self.name = name
+        self.directory = directory
         plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
 
     def kubectl(self, *arguments: str) -> str:

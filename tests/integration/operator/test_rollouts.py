@@ -68,7 +68,8 @@ async def test_rollout_waits_for_health_and_continues_after_operator_failover(
             await cluster.apply({**spec, "image": "curve:2", "etcd": {"image": "etcd:2"}})
             await cluster.until(lambda status: any("copysets are not healthy" in each for each in status["waitingFor"]))
             assert [role for role, _ in one_at_a_time(cluster)] == ["etcd"] * 3 + ["mds"] * 3
-            cluster.mds.whole, cluster.may_start = True, lambda role: False
+            cluster.mds.whole = True
+            cluster.may_start = lambda role: False
             await cluster.until(lambda status: cluster.away)
             first.process.kill()
             cluster.may_start = lambda role: True

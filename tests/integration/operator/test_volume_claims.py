@@ -84,7 +84,8 @@ async def test_claims_outlive_their_pods_and_are_deleted_after_retirement(
             assert await existing("v1", "PersistentVolumeClaim") == claims
             assert {each["generation"] for each in (await existing("apps/v1", "StatefulSet")).values()} == {1}
 
-            reported, delete = mds_view(frozenset({4})), kube.delete
+            reported = mds_view(frozenset({4}))
+            delete = kube.delete
 
             async def fail_for_claims(api: str, kind: str, *arguments: Any, **options: Any) -> Any:
                 if kind == "PersistentVolumeClaim":

@@ -131,8 +131,10 @@ class Site:
         self, hook: Hook = _no_hook, *, clock: Clock | None = None, timeout: float = 300.0, **settings: Any
     ) -> Instance:
         """Start an instance that awaits `hook` before every request to the store, and every change elsewhere."""
-        config, stack = self.config(**settings), await self.stack.enter_async_context(AsyncExitStack())
-        cluster, etcd = Cluster(self.cluster.config, clock=clock, deadline=30.0), EtcdClient(config.etcd)
+        config = self.config(**settings)
+        stack = await self.stack.enter_async_context(AsyncExitStack())
+        cluster = Cluster(self.cluster.config, clock=clock, deadline=30.0)
+        etcd = EtcdClient(config.etcd)
         election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, 60, cluster.clock)
         verbs = ("Create", "Attach", "Open", "Release", "Update", "Rename", "Delete")
         intercept(cluster.mds.namespace, hook, " ".join(f"{verb}Volume" for verb in verbs))
@@ -148,7 +150,8 @@ class Site:
         return Instance(manager, lambda: etcd.revoke(election.lease_id), stack.aclose)
 
     async def run_daemon(self, **settings: Any) -> TaskSet:
-        daemon, running = SnapshotCloneDaemon(self.config(**settings), SystemClock()), TaskSet()
+        daemon = SnapshotCloneDaemon(self.config(**settings), SystemClock())
+        running = TaskSet()
         running.spawn(daemon.run())
         self.stack.push_async_callback(running.cancel_and_wait)
         await until(lambda: daemon.ready() is None)

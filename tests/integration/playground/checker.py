@@ -119,7 +119,8 @@ class Checker:
 
     async def write_unwritten(self, volume: BlockVolume, first: int, count: int) -> None:
         """Fill a new area with one write, which bypasses the WAL if it is large. The workload then uses the area."""
-        blocks, version = range(first, first + count), self._next
+        blocks = range(first, first + count)
+        version = self._next
         self._next += 1
         self._busy.update(blocks)
         self.blocks += blocks

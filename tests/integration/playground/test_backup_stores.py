@@ -51,7 +51,8 @@ async def test_backups_are_shared_listed_restored_and_collected(
         monkeypatch.setenv(name, value)
     with server(tmp_path) as endpoint:
         store = open_store("s3://bucket/site", PREFIX, {"endpoint": endpoint})
-        service, volumes = Service(store), [Volume(number) for number in range(3)]
+        service = Service(store)
+        volumes = [Volume(number) for number in range(3)]
 
         async def accepts_an_object() -> bool:
             """SeaweedFS creates the bucket with its first object."""

@@ -58,7 +58,9 @@ class Pause:
     """Holds back all of an instance's requests, from number `at` among those that match `method` and `name`."""
 
     def __init__(self, at: int = 0, method: str = "", name: str = "") -> None:
-        self._left, self._method, self._name = at, method, name
+        self._left = at
+        self._method = method
+        self._name = name
         self.reached = ""
         self.resume = asyncio.Event()
 
@@ -113,7 +115,8 @@ async def test_changed_piece_uploads_one_pack_and_deletion_keeps_shared_ones(sit
 
 
 async def test_backups_of_old_snapshot_rollback_clone_and_recreated_volume_have_their_own_data(site: Site) -> None:
-    active, old = await site.elect(), await site.create("/db", image(0, 1))
+    active = await site.elect()
+    old = await site.create("/db", image(0, 1))
     reply = await site.mds.snapshots.Create(snapshots_pb2.CreateRequest(volumes=[ref("/db")], name="s"))
     taken = reply.snapshots[0]
     snapshot = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=taken.volume_id), sn=taken.sn)
@@ -138,7 +141,8 @@ async def test_backups_of_old_snapshot_rollback_clone_and_recreated_volume_have_
     "damage", [flip_bit, Path.unlink, lambda file: os.truncate(file, 9)], ids=["bit", "gone", "cut"]
 )
 async def test_bad_object_is_named_is_never_restored_and_is_not_reused(site: Site, damage: Any) -> None:
-    active, content = await site.elect(), await site.create("/db", image(0, 1, 2))
+    active = await site.elect()
+    content = await site.create("/db", image(0, 1, 2))
     await active.back_up("a")
     damage(victim := max(site.files("data-*/pack-*")))
     verified = await active.finish(await active.manager.verify("/db@a"), check=False)
@@ -153,7 +157,8 @@ async def test_bad_object_is_named_is_never_restored_and_is_not_reused(site: Sit
 
 
 async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(site: Site) -> None:
-    active, _ = await site.elect(), await site.create("/db", image(0, 1))
+    active = await site.elect()
+    _ = await site.create("/db", image(0, 1))
     first, second = await active.back_up("a"), await active.back_up("b")
     await active.close()
     flip_bit(index := site.objects / "index" / second.id)
@@ -173,7 +178,8 @@ async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(sit
 @pytest.mark.parametrize("kind", ["backup", "delete", "verify", "restore", "copy", "clone"])
 async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_harm(site: Site, kind: str) -> None:
     """To its successor, a paused instance looks crashed. It continues after the successor's result has been used."""
-    content, target = await site.create("/db", image(0, 1)), TargetVolume(path="/new", labels={"k": "v"})
+    content = await site.create("/db", image(0, 1))
+    target = TargetVolume(path="/new", labels={"k": "v"})
     creates_volume = kind in ("restore", "copy", "clone")
 
     async def perform(instance: Instance) -> None:
@@ -270,7 +276,9 @@ async def test_backup_waits_for_a_faulty_store_and_resumes_where_it_was(
     site: Site, fault: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(uploader, "PACK_BYTES", PIECE // 2)
-    content, uploads, healed = await site.create("/db", image(0, 1, 2)), [], False
+    content = await site.create("/db", image(0, 1, 2))
+    uploads = []
+    healed = False
 
     async def misbehave(method: str, *arguments: Any) -> None:
         if method != "put" or "/pack-" not in arguments[0]:
@@ -304,7 +312,8 @@ async def test_cancelled_tasks_leave_nothing_and_a_backup_in_use_cannot_be_delet
     active = await site.elect()
     await active.back_up("a")
     await active.close()
-    active, before = await site.elect(bytes_per_second=1), site.files()
+    active = await site.elect(bytes_per_second=1)
+    before = site.files()
     restore = await active.manager.restore("/db@a", TargetVolume(path="/new"))
     assert set(await site.volumes()) == {"/db", f"/clone/{restore.id}"}
     with pytest.raises(errors.InUse, match=restore.id):
@@ -323,7 +332,8 @@ async def test_wrong_clock_affects_neither_backups_nor_expiry_nor_the_rate_limit
         def wall(self) -> float:
             return next(self.times)
 
-    content, began = await site.create("/db", image(0, 1, 2, 3)), time.monotonic()
+    content = await site.create("/db", image(0, 1, 2, 3))
+    began = time.monotonic()
     active = await site.elect(clock=JumpingClock(), bytes_per_second=4 * PIECE)
     first = await active.back_up("a")
     assert time.monotonic() - began >= 1 and abs(first.source.created_ms / 1000 - time.time()) < 600
@@ -340,7 +350,8 @@ async def test_client_follows_failover_pages_and_gets_clear_errors(site: Site, m
     with pytest.raises(errors.Unavailable, match="is not running"):
         await client.list_backups()
     await site.create("/db", image(0), labels={"claim": "db"})
-    first, _ = await site.run_daemon(bytes_per_second=1), await site.run_daemon()
+    first = await site.run_daemon(bytes_per_second=1)
+    _ = await site.run_daemon()
     for name in "abc":
         backup = await client.rpc.Create(pb.CreateBackupRequest(volume=ref("/db"), name=name, labels={"n": name}))
         await first.cancel_and_wait()
@@ -372,7 +383,8 @@ async def test_standby_serves_every_rest_action_and_users_cannot_reach_each_othe
     (users := site.store / "users").mkdir()
     for user in ("alice", "eve", "root"):
         (users / user).write_text(user * 8 + "\n")
-    address, content = f"127.0.0.1:{free_ports(1)[0]}", await site.create("/db", image(0, 1), owner="alice")
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    content = await site.create("/db", image(0, 1), owner="alice")
     await site.run_daemon()
     await site.run_daemon(rest={"listen": address, "users": users})
 

@@ -95,7 +95,8 @@ async def cluster(directory: Path, **options: Any) -> AsyncIterator[Claims]:
 async def test_claim_of_a_third_of_the_pool_is_cloned_again_and_again(tmp_path: Path) -> None:
     """A backup tool takes a snapshot, clones it, reads the clone and deletes both."""
     async with cluster(tmp_path, disk_size=3 * GiB) as claims:
-        site, data = claims.site, await claims.create("data")
+        site = claims.site
+        data = await claims.create("data")
         content = await site.write(data, image(*range(CHUNKS_PER_SEGMENT)))
         for cycle in range(CYCLES):
             snapshot = await claims.take_snapshot("data", f"run{cycle}")
@@ -112,7 +113,8 @@ async def test_claim_of_a_third_of_the_pool_is_cloned_again_and_again(tmp_path: 
 
 async def test_claim_of_over_half_of_the_pool_is_restored_from_its_snapshot_repeatedly(tmp_path: Path) -> None:
     async with cluster(tmp_path, disk_size=7 * GiB // 2) as claims:
-        site, path = claims.site, await claims.create("data0", 2 * GiB)
+        site = claims.site
+        path = await claims.create("data0", 2 * GiB)
         content = await site.write(path, image(*range(2 * CHUNKS_PER_SEGMENT)))
         for number in range(6):
             snapshot = await claims.take_snapshot(f"data{number}", f"before-upgrade{number}")

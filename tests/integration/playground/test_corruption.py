@@ -47,7 +47,8 @@ async def restart(playground: Playground, cluster: Cluster, name: str) -> float:
     served = log.read_text(errors="replace").count("started and is serving")
     started = time.monotonic()
     await playground.up(PlaygroundOptions(), timeout=150)
-    since, last = 0.0, "it does not serve"
+    since = 0.0
+    last = "it does not serve"
     while time.monotonic() < started + 150:
         await asyncio.sleep(0.2)
         if log.read_text(errors="replace").count("started and is serving") <= served:

@@ -58,9 +58,11 @@ def populate(top: Path) -> None:
 
 
 def describe(top: Path) -> dict[Path, tuple[Any, ...]]:
-    found, first_names = {}, {}
+    found = {}
+    first_names = {}
     for path in sorted([top, *top.rglob("*")]):
-        name, info = path.relative_to(top), path.lstat()
+        name = path.relative_to(top)
+        info = path.lstat()
         if stat.S_ISLNK(info.st_mode):
             content: Any = os.readlink(path)
         else:
@@ -76,7 +78,8 @@ def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_buc
 ) -> None:
     steps = curve_arguments("manage-backups", "Shared files")
     create, verify, snapshot, create_all, find, restore, usage, delete = steps
-    options, bucket = replace(OPTIONS, backup_store="s3://bucket/site"), tmp_path / "bucket/site" / PREFIX
+    options = replace(OPTIONS, backup_store="s3://bucket/site")
+    bucket = tmp_path / "bucket/site" / PREFIX
     (mount := tmp_path / "mnt").mkdir()
 
     def start(store: str) -> None:
@@ -93,7 +96,8 @@ def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_buc
         (mount / "loose").write_text("outside")
         curve("fs", "quota", "shared", "--directory", "reports", "--size", "1Gi", "--files", "1000")
         populate(mount / "reports")
-        monday, service = describe(mount / "reports"), playground.identity("snapshotclone")
+        monday = describe(mount / "reports")
+        service = playground.identity("snapshotclone")
 
         with ThreadPoolExecutor() as background:
             creating = background.submit(curve, *create)

@@ -25,7 +25,8 @@ OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)
 async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     playground: Playground, curve: Any, tmp_path: Path
 ) -> None:
-    store, keys = tmp_path / "store", tmp_path / "keys.json"
+    store = tmp_path / "store"
+    keys = tmp_path / "keys.json"
 
     async def run(*arguments: str, **options: Any) -> Any:
         return await asyncio.to_thread(curve, *arguments, **options)

@@ -37,7 +37,8 @@ from tests.integration.playground.backup_harness import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=8 * GiB, sparse=True, snapshotclone=True)
-SECRET, CONTROL = b"KNOWN-SECRET-TEXT", b"KNOWN-CONTROL-TEXT"
+SECRET = b"KNOWN-SECRET-TEXT"
+CONTROL = b"KNOWN-CONTROL-TEXT"
 CAPABILITY = {"mount": {"fs_type": "ext4"}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
 
 
@@ -70,9 +71,12 @@ class Site:
     """A playground with a keyring, and the CSI driver of its node."""
 
     def __init__(self, playground: Playground, curve: Any, keys: Path) -> None:
-        self.layout, self.keys, self._curve = playground.layout(), keys, curve
+        self.layout = playground.layout()
+        self.keys = keys
+        self._curve = curve
         self.cluster = Cluster(load_client_config(self.layout.client_file), deadline=30)
-        self.host, nodes = VolumeHostClient(str(self.layout.host_socket)), FixedNodes({"node": ""})
+        self.host = VolumeHostClient(str(self.layout.host_socket))
+        nodes = FixedNodes({"node": ""})
         self._controller = ControllerService(BlockBackend(self.cluster.mds, "driver", self.layout.tls), nodes)
         self._node = NodeService(self.host, nodes, "node", "driver")
         self._staged: dict[str, str] = {}
@@ -202,7 +206,8 @@ async def test_volume_survives_crashes_a_rotation_and_a_missing_key_and_nothing_
 
 async def published(site: Site) -> bytes:
     """Return the metrics of all daemons, a support bundle, and the replies that describe volumes to a viewer."""
-    mds, bundle = site.cluster.mds, site.keys.with_name("bundle.tar.gz")
+    mds = site.cluster.mds
+    bundle = site.keys.with_name("bundle.tar.gz")
     await site.curve("support-bundle", str(bundle), "--seconds", "1")
     replies = [
         await mds.namespace.ListDirectory(mds_pb2.ListDirectoryRequest(recursive=True)),

@@ -60,7 +60,8 @@ def test_commands_move_a_volume_and_take_it_back_by_force(tmp_path: Path) -> Non
         await method(connection, path, content)
         await connection.cluster.close()
 
-    content, name = image(0, 3), database.NAME
+    content = image(0, 3)
+    name = database.NAME
     with two_sites(tmp_path, volumehost=False) as (a, b):
         asyncio.run(access(a, Site.create, "/db"))
         b.curve("replication", "create", name, "--standby")
@@ -83,7 +84,8 @@ def kill_under_load(
     primary: BenchmarkCluster, standby: BenchmarkCluster, client: Callable[..., str]
 ) -> dict[str, float]:
     """Kill the primary at a random moment, and return the time by which each row of the ledger was committed."""
-    committed, is_killed = dict[str, float](), threading.Event()
+    committed = dict[str, float]()
+    is_killed = threading.Event()
 
     def insert() -> None:
         while not is_killed.is_set():
@@ -116,7 +118,8 @@ def test_forced_failover_recovers_every_commit_from_before_the_point() -> None:
         # PostgreSQL refuses to run as root.
         directory.chmod(0o711)
         # Stopping a playground unmounts its volumes.
-        data, expected = database.create_database(primary, directory, 1, 2, ExitStack()), set[str]()
+        data = database.create_database(primary, directory, 1, 2, ExitStack())
+        expected = set[str]()
         database.replicate(primary, standby, INTERVAL)
         for number in range(ROUNDS + 1):
             with postgres_server(data) as client:
@@ -128,7 +131,8 @@ def test_forced_failover_recovers_every_commit_from_before_the_point() -> None:
                 committed = kill_under_load(primary, standby, client)
                 began = time.monotonic()
                 standby.curve("replication", "promote", database.NAME, "--force")
-                seconds, status = time.monotonic() - began, database.get_status(standby)
+                seconds = time.monotonic() - began
+                status = database.get_status(standby)
             expected |= {row for row, at in committed.items() if at < status.last_point.taken_ms / 1000}
             print(f"failover {number + 1} took {seconds:.1f} s; {len(expected)} commits must have survived")
             assert expected & committed.keys(), "the promotion has returned to a point from before this round"

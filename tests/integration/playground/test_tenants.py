@@ -33,7 +33,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 TIGHT = PlaygroundOptions(disk_size=8 * GiB, sparse=True, volumehost=False)
 # The default limit lets three PVCs take 12 GiB, and the snapshots of deleted ones 6 GiB.
 DEFAULT = replace(TIGHT, disk_size=22 * GiB)
-MAX_CLAIMS, WRITTEN_CHUNKS = 3, 24
+MAX_CLAIMS = 3
+WRITTEN_CHUNKS = 24
 STEPS = int(os.environ.get("CURVE_TEST_ROUNDS", "90"))
 MAX_WAIT_SECONDS = 5.0
 
@@ -126,7 +127,8 @@ async def is_accounted_for(cluster: Cluster, volumes: list[int], data: Path) -> 
         with suppress(NotFound):
             request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=volume))
             space = (await cluster.mds.namespace.GetVolume(request)).volume.space
-            stored, charged = stored + space.allocated + space.held, charged + space.charged
+            stored = stored + space.allocated + space.held
+            charged = charged + space.charged
     await asyncio.sleep(0.5)
     return abs(stored - bytes_on_disk(data)) <= 0.05 * stored and charged >= stored
 
@@ -143,8 +145,10 @@ async def test_tenant_cannot_take_the_space_of_its_neighbour(
     # With the tight limit, seed 1 is known to reach the limit and to have the trash purged.
     seed = 1 if parameters else int(os.environ.get("CURVE_TEST_SEED") or random.getrandbits(30))
     print(f"CURVE_TEST_SEED={seed}")
-    rng, layout = random.Random(seed), playground.layout()
-    cluster, data = Cluster(ClientConfig(mds=layout.mds_addresses), deadline=60.0), layout.chunkserver_data(1)
+    rng = random.Random(seed)
+    layout = playground.layout()
+    cluster = Cluster(ClientConfig(mds=layout.mds_addresses), deadline=60.0)
+    data = layout.chunkserver_data(1)
 
     async def unprovisioned() -> int:
         return int((await cluster.mds.topology.ListPools(mds_pb2.Empty())).pools[0].left)

@@ -77,7 +77,8 @@ class Daemon:
 
     async def ended(self, number: int = 0) -> int:
         """Send the signal, if one is given, and return the exit status once the process has exited."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return 0
         if number:
@@ -224,7 +225,9 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
 @pytest.mark.etcd
 @pytest.mark.timeout(400)
 async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: MixedVersionCluster) -> None:
-    mds, disks, previous = versions.mds, versions.disks, previous_build()
+    mds = versions.mds
+    disks = versions.disks
+    previous = previous_build()
     await versions.start(previous)
     async with versions.under_load():
         await versions.roll_out(CURRENT_BUILD, *mds, *disks)
@@ -238,7 +241,9 @@ async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions
 async def test_older_build_is_refused_only_after_the_feature_level_is_raised(
     versions: MixedVersionCluster, tmp_path: Path
 ) -> None:
-    mds, disks, admin = versions.mds, versions.disks, versions.cluster.mds.admin
+    mds = versions.mds
+    disks = versions.disks
+    admin = versions.cluster.mds.admin
     newer = next_level_build(tmp_path / "newer")
     await versions.start(CURRENT_BUILD)
     async with versions.under_load():

@@ -296,7 +296,9 @@ class Node:
 def own_mounts() -> None:
     """Enter a private mount namespace, so that namespaces created by others cannot keep our mounts alive."""
     libc = ctypes.CDLL(None, use_errno=True)
-    new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
+    new_namespace = 0x20000
+    recursive = 0x4000
+    private = 0x40000
     if os.geteuid() == 0 and (
         libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None)
     ):

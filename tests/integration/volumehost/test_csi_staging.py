@@ -220,7 +220,8 @@ async def test_stage_grows_file_system_of_expanded_volume_unless_read_only(
 
 @pytest.mark.slow
 async def test_ext4_fast_commits_are_replayed_by_kernel_before_fsck(staging: Staging) -> None:
-    run, image = staging.node.run, staging.node.devices / "1"
+    run = staging.node.run
+    image = staging.node.devices / "1"
     run("mkfs.ext4", "-q", "-b4096", "-e", "continue", "-O", "fast_commit", image)
     await staging.stage(1)
     Path(f"/sys/fs/ext4/{Path(staging.node.one(1).device).name}/trigger_fs_error").write_text("by a test")
@@ -231,7 +232,8 @@ async def test_ext4_fast_commits_are_replayed_by_kernel_before_fsck(staging: Sta
         for _ in range(20):
             file.write(b"synced")
             os.fsync(file.fileno())
-        shut_down, without_flush = 0x8004587D, struct.pack("I", 2)
+        shut_down = 0x8004587D
+        without_flush = struct.pack("I", 2)
         fcntl.ioctl(file, shut_down, without_flush)
     await staging.unstage(1)
     before = run("dumpe2fs", "-h", image)
@@ -314,9 +316,12 @@ async def test_broken_file_system_that_a_container_still_holds_is_not_mounted_ag
 async def test_ext4_is_judged_correctly_on_kernels_without_emergency_ro(
     tmp_path: Path, make_node: Callable[..., Any], flags: str, error: bool, problem: str
 ) -> None:
-    node, check = make_node(start=False), FilesystemCheck()
+    node = make_node(start=False)
+    check = FilesystemCheck()
     node.run("mkfs.ext4", "-q", image := node.create(1, 16 * MiB))
-    device, staged, pod = loop.attach(image), tmp_path / "staged", tmp_path / "pod"
+    device = loop.attach(image)
+    staged = tmp_path / "staged"
+    pod = tmp_path / "pod"
     node.mounted += [pod, staged]
     try:
         for command in (["-o", "rw" if flags == "remount" else flags, device.path, staged], ["--bind", staged, pod]):
@@ -354,7 +359,8 @@ async def test_copied_volume_is_mounted_with_the_file_system_that_it_holds(stagi
 
 @pytest.mark.parametrize("restart", [False, True])
 async def test_pod_cannot_free_the_number_of_its_raw_device(staging: Staging, restart: bool) -> None:
-    target, handle = str(staging.folder / "device"), "1.test.default.1"
+    target = str(staging.folder / "device")
+    handle = "1.test.default.1"
     request = csi.NodePublishVolumeRequest(
         volume_id=handle,
         staging_target_path=str(staging.path(1)),

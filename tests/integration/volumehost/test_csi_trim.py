@@ -29,7 +29,9 @@ class Trims:
     """Creates trimmers that share a state file and a clock, like successive processes of a node plugin."""
 
     def __init__(self, staging: Staging) -> None:
-        self.staging, self.clock, self.state = staging, ManualClock(), staging.folder / "trim.json"
+        self.staging = staging
+        self.clock = ManualClock()
+        self.state = staging.folder / "trim.json"
         self.host = VolumeHostClient(str(staging.node.root / "host.sock"))
 
     def restart(self) -> trim.Trimmer:
@@ -96,7 +98,8 @@ async def test_trim_ends_with_the_file_system_and_skips_read_only_mounts(
 
 async def test_unstage_interrupts_a_running_trim(staging: Staging, trims: Trims) -> None:
     await staging.stage(1)
-    trimmer, path = await trims.make_due(), str(staging.path(1))
+    trimmer = await trims.make_due()
+    path = str(staging.path(1))
     with trims.hung(1):
         running = asyncio.create_task(trimmer.trim_due())
         await asyncio.to_thread(until, lambda: "fstrim" in mounts.describe_users(path), "fstrim runs")
@@ -116,7 +119,9 @@ async def test_hung_volume_does_not_stop_other_trims_and_is_retried(
     monkeypatch.setattr(trim, "RANGE_TIMEOUT_SECONDS", 1.0)
     for volume in (1, 2):
         await staging.stage(volume)
-    trimmer, first, second = await trims.make_due(), trims.count_discards(1), trims.count_discards(2)
+    trimmer = await trims.make_due()
+    first = trims.count_discards(1)
+    second = trims.count_discards(2)
     with trims.hung(1):
         await trimmer.trim_due()
         assert first() == 0 and second() > 200 * MiB

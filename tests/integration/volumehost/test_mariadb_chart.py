@@ -44,7 +44,8 @@ def test_lost_volumes_are_copied_from_the_server_with_the_latest_data(tmp_path_f
         return pod
 
     directory = tmp_path_factory.mktemp
-    authority, files = Authority(), directory("tls")
+    authority = Authority()
+    files = directory("tls")
     with private_network(), ControlPlane(directory("plane")) as plane, ExitStack() as stack:
         plane.apply(authority.issue_secret(files, "tls", CERTIFIED))
         install = [program("helm"), f"--kubeconfig={plane.kubeconfig}", "install", "db", CHARTS / "curve-mariadb"]
@@ -74,7 +75,8 @@ def test_lost_volumes_are_copied_from_the_server_with_the_latest_data(tmp_path_f
         await_rows(2, copy)
 
         plane.apply(authority.issue_secret(files, "tls", CERTIFIED))
-        renewed, pods = (files / "tls.crt").read_text(), (source, latest, copy)
+        renewed = (files / "tls.crt").read_text()
+        pods = (source, latest, copy)
         for pod in pods:
             pod.update_files()
         wait(lambda: all(renewed in pod.served_certificate("mysql", 3306) for pod in pods), "the renewal is loaded")

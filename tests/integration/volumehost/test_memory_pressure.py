@@ -32,7 +32,8 @@ def make_group() -> Iterator[Callable[[int], Path]]:
     """Return a factory for memory cgroups (v1 or v2) with a limit in bytes."""
     base = Path("/sys/fs/cgroup")
     if (base / "memory" / "memory.limit_in_bytes").exists():
-        base, limit_name = base / "memory", "memory.limit_in_bytes"
+        base = base / "memory"
+        limit_name = "memory.limit_in_bytes"
     elif (control := base / "cgroup.subtree_control").exists() and "memory" in control.read_text().split():
         limit_name = "memory.max"
     else:

@@ -221,7 +221,8 @@ def test_broken_file_system_is_reported_to_the_mds(node: Node, tmp_path: Path) -
 @pytest.mark.parametrize("kind", KINDS)
 def test_synced_file_system_data_survives_fencing(node: Node, kind: str, tmp_path: Path) -> None:
     """This must hold although the kernel completes flush requests without passing them on."""
-    first, log = node.attach(f"/log-{kind}"), Log(kind, tmp_path / "mount")
+    first = node.attach(f"/log-{kind}")
+    log = Log(kind, tmp_path / "mount")
     volume = mds_pb2.VolumeRef(id=first.volume_id)
 
     def take(name: str) -> Any:

@@ -32,7 +32,10 @@ class Database:
     """The release `pg`, and a client that remembers which of its commits were acknowledged."""
 
     def __init__(self, plane: ControlPlane, node: Node, directory: Path, stack: ExitStack) -> None:
-        self.plane, self._node, self._directory, self._stack = plane, node, directory, stack
+        self.plane = plane
+        self._node = node
+        self._directory = directory
+        self._stack = stack
         self.pods: list[LocalPod] = []
         self.acknowledged: set[str] = set()
 
@@ -65,7 +68,9 @@ class Database:
 
     def move_wal_to_new_volume(self, pod: LocalPod) -> int:
         """Move a stopped PostgreSQL server's WAL to a new volume, and return the PID that serves that volume."""
-        number, wal, mount = 100, pod.volume / "postgres/pg_wal", pod.volume / "wal"
+        number = 100
+        wal = pod.volume / "postgres/pg_wal"
+        mount = pod.volume / "wal"
         self._node.create(number, GiB)
         self._node.format_and_mount(self._node.attach(number).device, mount)
         subprocess.run(["mv", wal, mount], check=True)
@@ -193,7 +198,8 @@ def test_commits_resume_when_the_only_synchronous_standby_hangs(database: Databa
 
 
 def test_member_requires_tls_renews_its_certificate_and_reports_statements(database: Database, tmp_path: Path) -> None:
-    authority, files = Authority(), tmp_path / "tls"
+    authority = Authority()
+    files = tmp_path / "tls"
     database.plane.apply(authority.issue_secret(files, "tls", ["pg"]))
     database.install(1, "--set=tls.secretName=tls")
     (pod,) = database.pods

@@ -19,7 +19,8 @@ from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
-SYNCED, UNSYNCED = b"synced\n" * 1000, b"not synced\n" * 1000
+SYNCED = b"synced\n" * 1000
+UNSYNCED = b"not synced\n" * 1000
 STEPS = ("keeper", "volumehost", "network", "unmount")
 QUICK = ("keeper", "volumehost", "unmount", "network")
 
@@ -28,7 +29,8 @@ class Machine:
     """A node with a volume host as in its pod, and a mounted volume with synced and unsynced data."""
 
     def __init__(self, node: Any, folder: Path, *, only_in_pod: bool = False) -> None:
-        self.node, self.folder = node, folder
+        self.node = node
+        self.folder = folder
         node.config.write_text(json.dumps({**json.loads(node.config.read_text()), "hand_over": 200}))
         node.contain_host()
         node.start_keeper()

@@ -44,7 +44,8 @@ from tests.unit.docs.documents import ROOT, blocks
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "30"))
 DRIVER = "block.csi.curve.io"
-A, B = b"a" * BLOCK_SIZE, b"b" * BLOCK_SIZE
+A = b"a" * BLOCK_SIZE
+B = b"b" * BLOCK_SIZE
 pytestmark = [
     pytest.mark.root,
     pytest.mark.etcd,
@@ -71,7 +72,9 @@ class Device:
 
     def __init__(self, node: ClusterNode, attachment: pb.Attachment) -> None:
         self.node = node
-        self.volume_id, self.path, self.epoch = attachment.volume_id, attachment.device, attachment.epoch
+        self.volume_id = attachment.volume_id
+        self.path = attachment.device
+        self.epoch = attachment.epoch
         self.descriptor = os.open(self.path, os.O_RDWR | os.O_DIRECT)
 
     async def read(self, offset: int, length: int = BLOCK_SIZE) -> bytes:
@@ -122,7 +125,8 @@ def nodes(playground: Playground, tmp_path_factory: pytest.TempPathFactory) -> I
 async def devices(playground: Playground, nodes: list[ClusterNode]) -> AsyncIterator[list[Device]]:
     """Provide the volume /disk, blank and owned by the first node. The tests share its attachments."""
     async with connect_mds(playground.directory / "client.yaml") as client:
-        namespace, made = client.namespace, []
+        namespace = client.namespace
+        made = []
         if not nodes[0].devices_used:
             await namespace.CreateVolume(mds.CreateVolumeRequest(path="/disk", size=SIZE), timeout=60)
         for node in nodes:

@@ -108,7 +108,8 @@ def test_io_continues_during_live_upgrade_of_data_process(make_node: Callable[..
     node = make_node()
     attachment, directory = prepare(node, tmp_path)
     fio = node.fio(directory, 8)
-    pid, stalls = attachment.pid, []
+    pid = attachment.pid
+    stalls = []
     for _ in range(3):
         time.sleep(0.5)
         (one,) = node.call("Upgrade", pb.UpgradeRequest()).upgraded

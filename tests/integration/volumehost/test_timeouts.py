@@ -119,7 +119,8 @@ async def test_device_is_not_handed_out_while_a_late_detach_may_remove_it(
     host: VolumeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await attach_and_read(host)
-    flows, detach = threading.Event(), loop.detach
+    flows = threading.Event()
+    detach = loop.detach
     with monkeypatch.context() as patch:
         patch.setattr(loop, "detach", lambda device, **_: flows.wait() and detach(device))
         patch.setattr(attachment_module, "PROBE_TIMEOUT", 0.2)

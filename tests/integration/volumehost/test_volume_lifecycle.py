@@ -229,7 +229,8 @@ def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones
     node = make_node()
     for volume_id in (1, 2):
         node.create(volume_id, 64 * MiB)
-    unused, used = node.attach(1), node.attach(2)
+    unused = node.attach(1)
+    used = node.attach(2)
     directory = tmp_path / "fs"
     node.format_and_mount(used.device, directory)
     node.kill_host()

@@ -46,7 +46,8 @@ class Administrator(ClientMachine):
         """Further clients that the scenario has started."""
 
     async def work(self, cluster: Cluster) -> None:
-        self.connection, self.mds = cluster, cluster.mds
+        self.connection = cluster
+        self.mds = cluster.mds
         await self.prepare()
         try:
             await self._scenario(self)
@@ -251,7 +252,8 @@ def run_scenario(
 ) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
-    world.storm, world.pool_files = False, pool_files
+    world.storm = False
+    world.pool_files = pool_files
     if encrypted:
         world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]

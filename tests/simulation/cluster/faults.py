@@ -172,7 +172,8 @@ class Faults:
         In some runs the newest data is lost and the director restores the backup. In the others the newest data is put
         back six seconds later, and the MDS must not have changed any volume in the meantime.
         """
-        world, etcd = self.world, self.world.etcd
+        world = self.world
+        etcd = self.world.etcd
         if self.lull_until > world.scheduler.time or not etcd.process.alive or self.director.wanted is not None:
             return
         term = world.term()
@@ -195,7 +196,9 @@ class Faults:
         world.counts["etcd set back"] += 1
         self.heal()
         self.lull_until = world.scheduler.time + 6.0 + _ETCD_SWAP_SECONDS
-        newest, backup, self._backup = etcd.backup(), self._backup, None
+        newest = etcd.backup()
+        backup = self._backup
+        self._backup = None
         world.kill(etcd.process, power=False)
         etcd.restore(backup)
         etcd.process.start()
@@ -314,7 +317,8 @@ class Faults:
 
     def _cut_power(self, machine: StorageMachine) -> None:
         """Cut the power after the failed writes, which discards data that exists only in the page cache."""
-        world, process = self.world, machine.process
+        world = self.world
+        process = machine.process
         if not world.storm:
             return
         if machine.disk.refuses or not process.alive or world.scheduler.time < self.lull_until:
@@ -373,7 +377,8 @@ class Faults:
         self._lose_when_whole()
 
     def _lose_when_whole(self) -> None:
-        world, scheduler = self.world, self.world.scheduler
+        world = self.world
+        scheduler = self.world.scheduler
         if not world.storm or scheduler.time > self.lull_until:
             return
         counts = world.copysets()

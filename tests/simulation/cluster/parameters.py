@@ -53,9 +53,12 @@ class RunParameters:
             "checkpoint_bytes": rng.choice((256 * MiB, 256 * KiB)),
         }
         if focus == "lost majority":
-            self.servers, self.log_segments, self.bulk = 5, (4,), 0.3
+            self.servers = 5
+            self.log_segments = (4,)
+            self.bulk = 0.3
         if focus == "full file system":
-            self.log_segments, self.bulk = (4,), 0.3
+            self.log_segments = (4,)
+            self.bulk = 0.3
         self.load_during_repair = drawn("load while mending") and rng.random() < 0.4
         """Whether clients keep running while the replicas recover."""
         self.mixed_builds = drawn("builds") and not self.lasting and (rng.random() < 0.15 or focus == "builds")
@@ -66,21 +69,27 @@ class RunParameters:
         self.grows = not (self.lasting or self.mixed_builds or self.crowded) and self.servers < 5 and rng.random() < 0.3
         """Whether a disk is added just before the faults, which then hit the creation of another copyset."""
         if focus == "copysets added":
-            self.servers, self.mixed_builds, self.grows = 3, False, True
+            self.servers = 3
+            self.mixed_builds = False
+            self.grows = True
         self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > FIXED_SEEDS and seed % 4 == 0))
         """Whether the volumes are encrypted, and the master key is rotated every few seconds."""
         self.min_external_bytes = rng.choice((4 * KiB, 4 * KiB, 32 * KiB, 256 * KiB))
         """The size from which writes to unwritten blocks bypass the WAL. No write reaches the last choice."""
 
     def apply(self, world: Any) -> None:
-        world.pool_files, world.spare_files = self.pool_files, self.spare_files
-        world.log_segments, world.mixed_builds = self.log_segments, self.mixed_builds
-        world.bulk, world.pool_grows = self.bulk, self.grows
+        world.pool_files = self.pool_files
+        world.spare_files = self.spare_files
+        world.log_segments = self.log_segments
+        world.mixed_builds = self.mixed_builds
+        world.bulk = self.bulk
+        world.pool_grows = self.grows
         if self.encrypted:
             world.rotate_key()
         world.min_external_bytes = self.min_external_bytes
         if self.lasting:
-            world.storm, world.paces = False, (0.3, 1.0)
+            world.storm = False
+            world.paces = (0.3, 1.0)
 
     def __str__(self) -> str:
         return ", ".join(f"{name}={value}" for name, value in vars(self).items())

@@ -68,7 +68,8 @@ class PersistentFault:
         # An attachment fences every copyset of its volume, so it may wait for the lost majority.
         if lost_majority:
             return
-        director, now = self.director, self.world.scheduler.time
+        director = self.director
+        now = self.world.scheduler.time
         attached = max(director.longest_attachment, now - (now if director.attaching is None else director.attaching))
         if attached > MAX_ATTACH_WAIT:
             self.world.fail(f"{self.name}: a volume was attached after {attached:.1f} s")

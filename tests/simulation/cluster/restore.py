@@ -62,13 +62,15 @@ class Restore:
         self._stamp = stamp
 
     async def __call__(self, cluster: Cluster, rng: random.Random) -> None:
-        director, world = self._director, self._world
+        director = self._director
+        world = self._world
         volume = Volume("/late", (0, 64, 65))
         volume.name = f"/late.{world.counts['restores']}"
         identity, session = await director.make(cluster, volume, 3 * GiB)
         for chunk in volume.chunks[:2]:
             await session.write(chunk * PER_CHUNK, 1)
-        director.restoring, later = True, None
+        director.restoring = True
+        later = None
         if rng.random() < 0.5:
             await session.handle.close()
         else:
@@ -97,7 +99,9 @@ class Restore:
 
     async def _restore(self, cluster: Cluster, rng: random.Random) -> metadata_pb2.State:
         """Restore the backup into an etcd that is intact, empty or rolled back, and return the MDS's new state."""
-        world, etcd, director = self._world, self._world.etcd, self._director
+        world = self._world
+        etcd = self._world.etcd
+        director = self._director
         pairs = records(self._backup)
         ways = ["in service"]
         if all(machine.serving for machine in world.chunkservers):
@@ -160,7 +164,8 @@ class Restore:
 
     async def _clear_up(self, cluster: Cluster, rng: random.Random) -> None:
         """Clean up as an administrator would: delete resurrected volumes, and replace fenced writers."""
-        director, namespace = self._director, cluster.mds.namespace
+        director = self._director
+        namespace = cluster.mds.namespace
         every = pb.ListDirectoryRequest(path="/", recursive=True)
         for entry in (await director.persist(lambda: namespace.ListDirectory(every, timeout=5))).entries:
             if not entry.directory and entry.path not in {volume.path for volume in director.volumes}:

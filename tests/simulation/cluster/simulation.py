@@ -69,7 +69,8 @@ class ClusterRun:
 
     def live(self) -> None:
         """Start the cluster, apply load and faults, let it recover and check the history."""
-        world, scheduler = self.world, self.world.scheduler
+        world = self.world
+        scheduler = self.world.scheduler
         for process in world.processes():
             process.start()
         self.director.process.start()
@@ -120,7 +121,8 @@ class ClusterRun:
 
     def _rotate_keys(self) -> None:
         """Add a new active key every few seconds, until the faults end."""
-        world, term = self.world, self.world.term()
+        world = self.world
+        term = self.world.term()
         if world.calm:
             return
         if term is not None:
@@ -144,13 +146,16 @@ class ClusterRun:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def _end_faults(self) -> None:
-        world, faults = self.world, self.faults
+        world = self.world
+        faults = self.faults
         world.note("-", "no more faults")
-        world.storm, self.director.mending = False, True
+        world.storm = False
+        self.director.mending = True
         world.network.set_cut(set())
         world.network.jitter = world.network.duplicates = 0.0
         for machine in world.chunkservers:
-            machine.disk.refuses, machine.disk.room = 0, None
+            machine.disk.refuses = 0
+            machine.disk.room = None
         self._complete_upgrade()
         for process in faults.processes():
             process.crash_after = 0

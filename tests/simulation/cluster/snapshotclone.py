@@ -47,7 +47,8 @@ class BackupService:
             etcd=EtcdConfig(endpoints=[ETCD]),
             parallel_chunks=1,
         )
-        etcd, store = EtcdClient(config.etcd), store or Store(admin.world)
+        etcd = EtcdClient(config.etcd)
+        store = store or Store(admin.world)
         election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, ttl, admin.process)
         await election.campaign()
         table = TaskTable(etcd, FencedStore(etcd, election))

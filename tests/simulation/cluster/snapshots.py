@@ -53,7 +53,8 @@ class SnapshotClient(ClientMachine):
         self._cutting = asyncio.Event()
 
     async def work(self, cluster: Cluster) -> None:
-        self._cluster, self._service = cluster, cluster.mds.snapshots
+        self._cluster = cluster
+        self._service = cluster.mds.snapshots
         requests = [
             pb.CreateVolumeRequest(path=path, size=GiB, encrypted=bool(self.world.master_keys))
             for path in ("/data", "/wal")
@@ -103,7 +104,9 @@ class SnapshotClient(ClientMachine):
 
     def _change(self, device: BlockVolume, image: Image) -> tuple[Image, Any]:
         """Choose a write or a discard, and return the resulting image and the coroutine that performs it."""
-        at, kind, blocks = self._rng.randrange(len(image)), self._rng.random(), list(image)
+        at = self._rng.randrange(len(image))
+        kind = self._rng.random()
+        blocks = list(image)
         chunk, block = divmod(at, BLOCKS)
         offset = chunk * CHUNK_SIZE + block * BLOCK_SIZE
         if kind < 0.03:
@@ -161,7 +164,8 @@ class SnapshotClient(ClientMachine):
         self._count("groups" if len(keys) > 1 else "snapshots", keys)
 
     async def _delete_snapshot(self, key: tuple[int, int]) -> None:
-        image, found = self._snapshots.pop(key), await self._read_snapshot(key)
+        image = self._snapshots.pop(key)
+        found = await self._read_snapshot(key)
         assert found == image, f"snapshot {key} has changed from {image} to {found}"
         with suppress(NotFound):  # An earlier attempt may have succeeded.
             await self._call(self._service.Delete, snapshots_pb2.DeleteRequest(snapshot=_ref(key)))
@@ -177,7 +181,8 @@ class SnapshotClient(ClientMachine):
             if "which has room for" not in str(error):
                 raise
             return
-        clone, image = reply.volume.id, self._snapshots[key]
+        clone = reply.volume.id
+        image = self._snapshots[key]
         device = await self._open(clone)
         for _ in range(3):
             await self._check(device, image)

@@ -44,7 +44,8 @@ class Writer(ClientMachine):
         """The longest wait in seconds for each chunk, then for new segments. None until the load has ended."""
 
     async def work(self, cluster: Cluster) -> None:
-        mds, loop = cluster.mds, asyncio.get_running_loop()
+        mds = cluster.mds
+        loop = asyncio.get_running_loop()
         await asyncio.sleep(1)
         pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=COPYSETS, zones=3)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
@@ -55,7 +56,8 @@ class Writer(ClientMachine):
             await device.write(chunk * CHUNK_SIZE, b"first..." * 512)
         await asyncio.sleep(5)
         self._fault()
-        longest, begun = [0.0] * (CHUNKS + 1), [0.0] * (CHUNKS + 1)
+        longest = [0.0] * (CHUNKS + 1)
+        begun = [0.0] * (CHUNKS + 1)
         end = loop.time() + self._seconds
 
         async def write(writer: int, offsets: Iterable[int], pause: float) -> None:

@@ -78,7 +78,8 @@ class ServiceMachine(ClientMachine):
         while True:
             self.manager = None
             await election.campaign()
-            table, repository = TaskTable(etcd, FencedStore(etcd, election)), Repository(self._store, 60, self.sealer)
+            table = TaskTable(etcd, FencedStore(etcd, election))
+            repository = Repository(self._store, 60, self.sealer)
             self.manager = ReplicationManager(
                 TermContext(config, cluster, table, repository, election.term), self._store
             )
@@ -127,7 +128,8 @@ class Site:
 
     def do(self, work: Awaitable[Any], process: Process | None = None) -> Any:
         """Return the result of `work`, or None if its process, by default the administrator's, is killed first."""
-        tasks, loop = [], (process or self.admin.process).loop
+        tasks = []
+        loop = (process or self.admin.process).loop
         loop.later(0, lambda: tasks.append(asyncio.ensure_future(work)))
         self.until(lambda: not loop.alive or (tasks and tasks[0].done()), 300, 0.001)
         return tasks[0].result() if loop.alive else None

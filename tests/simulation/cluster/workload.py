@@ -111,7 +111,8 @@ class WriterSession:
             self.history.refused(self.writer, self.volume.name)
 
     async def once(self) -> None:
-        rng, blocks = self.rng, self.volume.blocks()
+        rng = self.rng
+        blocks = self.volume.blocks()
         first = rng.choice(blocks)
         count = 1
         while count < 4 and first + count in blocks and rng.random() < 0.4:
@@ -386,7 +387,8 @@ class Director(ClientMachine):
             self.world.fail(f"{volume.path} was at epoch {volume.epoch}, is attached at {reply.epoch}")
         self.world.counts["attached"] += 1
         self.history.fence(volume.name, reply.epoch)
-        volume.epoch, volume.holder = reply.epoch, node
+        volume.epoch = reply.epoch
+        volume.holder = node
         node.tell()
 
     def _keep_unaware(self, node: Node) -> None:

@@ -169,7 +169,8 @@ class World:
 
     def dispose(self, clients: list[Process]) -> None:
         """Free all processes, without letting the `finally` blocks of their coroutines have any effect."""
-        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
+        hook = sys.unraisablehook
+        sys.unraisablehook = lambda _: None
         try:
             for process in [*self.processes(), *clients]:
                 process.dispose()

@@ -147,7 +147,8 @@ class Workload:
             command = self.command(before) if index > 1 else self.clients.allocation()
             state, verdict = before.after(command)
             self.entries.append(LogEntry(index, self.term, COMMAND, command.header, command.payload))
-            self.states[index, self.term], self.verdicts[index, self.term] = state, verdict
+            self.states[index, self.term] = state
+            self.verdicts[index, self.term] = verdict
 
     def position(self, index: int) -> tuple[int, int]:
         return (index, self.entries[index - 1].term if index else 0)
@@ -213,7 +214,8 @@ class Workload:
             if len(self.entries) % 4:
                 snapshot_.exclude_existing(sink.held)
             pieces = [SnapshotPiece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]
-        engine, group = member.engine, member.engine.groups[GROUP]
+        engine = member.engine
+        group = member.engine.groups[GROUP]
         for piece in pieces:
             try:
                 await sink.piece(piece)
@@ -309,7 +311,8 @@ def compare_writers(copyset_: Copyset, state: State) -> None:
 def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool = False) -> str:
     """Describe how a chunk differs from the model, or return an empty string if it matches."""
     file = copyset_.chunks.get(chunk)
-    data, bad = bytearray(SPAN * BLOCK_SIZE), []
+    data = bytearray(SPAN * BLOCK_SIZE)
+    bad = []
     if file is not None:
         data = file.read_blocking(0, SPAN * BLOCK_SIZE)
         bad = file.verify(0, data)

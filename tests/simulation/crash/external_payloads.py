@@ -22,13 +22,16 @@ class ExternalWorkload(crash_sweep.Workload):
         self.clients.chunks = {volume: chunks[:3] for volume, chunks in self.clients.chunks.items()}
 
     def command(self, before: State) -> Command:
-        rng, clients = self.rng, self.clients
-        kind, volume = rng.random(), rng.choice((5, 5, 6))
+        rng = self.rng
+        clients = self.clients
+        kind = rng.random()
+        volume = rng.choice((5, 5, 6))
         if kind < 0.15:
             return clients.command()
         clients.seq[volume] += 1
         seq, (epoch, generation) = clients.seq[volume], clients.writer[volume]
-        chunk, offset = rng.choice(clients.chunks[volume]), rng.randrange(_RANGES) * _RANGE
+        chunk = rng.choice(clients.chunks[volume])
+        offset = rng.randrange(_RANGES) * _RANGE
         meta = ChunkMeta(GROUP, chunk, volume, epoch, generation, offset, _RANGE, 0, seq, max(1, seq - 3))
         if kind < 0.22:
             # A fenced writer.

@@ -88,7 +88,8 @@ class Inline(Executor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
-        ahead, self.ahead = self.ahead, None
+        ahead = self.ahead
+        self.ahead = None
         try:
             if ahead is not None:
                 ahead()

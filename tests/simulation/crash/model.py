@@ -67,7 +67,8 @@ class State:
             return state, "apply"
         verdict = state.admit(meta)
         if verdict == "apply":
-            first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
+            first = meta.offset // BLOCK_SIZE
+            count = meta.length // BLOCK_SIZE
             for number in range(first, min(first + count, SPAN)):
                 if command.numbers:
                     state.blocks[meta.chunk, number] = command.numbers[number - first]
@@ -161,7 +162,8 @@ class Clients:
 
     def _vector(self, first: Command) -> Command:
         """Combine a write with some later writes of the same writer into one vectored write."""
-        parts, meta = [first], first.meta
+        parts = [first]
+        meta = first.meta
         assert meta is not None
         for _ in range(self.rng.randint(1, 4)):
             self.seq[meta.volume] += 1

@@ -120,8 +120,10 @@ class SnapshotWorkload(crash_sweep.Workload):
         rng = self.rng
         if self._queued and rng.random() < 0.6:
             return self._queued.pop(0)
-        kind, volume = rng.random(), rng.choice((5, 5, 6))
-        sn, live = before.sn[volume], before.live(volume)
+        kind = rng.random()
+        volume = rng.choice((5, 5, 6))
+        sn = before.sn[volume]
+        live = before.live(volume)
         if kind < 0.13:
             sn += rng.randint(1, 3)
             return encoded(CutRequest(GROUP, volume, next(self._numbers), sn, [*live, sn - 1]))
@@ -138,7 +140,8 @@ class SnapshotWorkload(crash_sweep.Workload):
 
     def _clone(self, volume: int, sn: int, source_volume: int, snapshot: int) -> Command:
         """Replace one of the volume's chunks by a clone, as a rollback does."""
-        chunk, source = self._spare[volume].pop(0), self.rng.choice(self.clients.chunks[source_volume])
+        chunk = self._spare[volume].pop(0)
+        source = self.rng.choice(self.clients.chunks[source_volume])
         self._owners[chunk] = volume
         self._queued.append(encoded(RetireRequest(GROUP, volume, [self.clients.chunks[volume].pop(0)])))
         self.clients.chunks[volume].append(chunk)
@@ -217,7 +220,8 @@ def _read_file(copyset: Copyset, file: int) -> list[bytes]:
 
     Bad blocks count as zeros, because a torn header leaves the blocks that were never written in that state.
     """
-    data, bad = bytearray(SPAN * BLOCK_SIZE), []
+    data = bytearray(SPAN * BLOCK_SIZE)
+    bad = []
     if (opened := copyset.chunks.get(file)) is not None:
         data = opened.read_blocking(0, len(data))
         bad = opened.verify(0, data)
@@ -240,7 +244,8 @@ async def _lose_and_repair_blocks(copyset: Copyset, rng: random.Random) -> None:
     repairer = Repairer(NODE, _Twin(copyset))
     copyset.on_membership(MEMBERS)
     for file in copyset.chunks.with_files():
-        opened, blocks = copyset.chunks.get(file), [rng.randrange(SPAN)]
+        opened = copyset.chunks.get(file)
+        blocks = [rng.randrange(SPAN)]
         assert opened is not None
         opened.mark_bad(blocks)
         await repairer.repair(copyset, file, blocks)
@@ -249,7 +254,8 @@ async def _lose_and_repair_blocks(copyset: Copyset, rng: random.Random) -> None:
 def _compare_view(
     copyset: Copyset, files: dict[int, list[bytes]], chunk: int, volume: int, view: int, state: SnapshotState
 ) -> None:
-    blocks, layers = (1 << SPAN) - 1, copyset.layers
+    blocks = (1 << SPAN) - 1
+    layers = copyset.layers
     places = layers.locate(chunk, volume, view, blocks) if volume in layers.volumes else [(chunk, blocks)]
     for block, number in enumerate(state.chunk(chunk)):
         found = next((files[file][block] for file, mask in places if mask >> block & 1 and file in files), content(0))

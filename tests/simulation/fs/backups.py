@@ -72,13 +72,16 @@ class FilesAdministrator(Administrator):
     async def write_files(self, **contents: int | bytes) -> None:
         """Overwrite the beginning of files in CLAIM with this data or so many random bytes, and create them."""
         async with open_session(self.connection, FILESYSTEM) as session:
-            metadata, objects = session.metadata, _objects_of(session)
+            metadata = session.metadata
+            objects = _objects_of(session)
             top = (await paths.resolve(metadata, CLAIM)).ino
             for text, content in contents.items():
                 data = self.world.rng.randbytes(content) if isinstance(content, int) else content
-                name, length = text.encode(), len(data)
+                name = text.encode()
+                length = len(data)
                 create = CreateInode(top, name, stat.S_IFREG, 0, 0, 0, 1, or_open=True)
-                ino, written = (await metadata.execute(top, create)).inode.ino, objects.inline_slice(0, data)
+                ino = (await metadata.execute(top, create)).inode.ino
+                written = objects.inline_slice(0, data)
                 if length > INLINE_LIMIT:
                     written = await objects.upload_inline(ino, written)
                 await metadata.execute(ino, Write(ino, [written], 1))
@@ -87,10 +90,12 @@ class FilesAdministrator(Administrator):
     async def read_files(self, directory: str, filesystem: str = FILESYSTEM) -> Files:
         found = {}
         async with open_session(self.connection, filesystem) as session:
-            metadata, objects = session.metadata, _objects_of(session)
+            metadata = session.metadata
+            objects = _objects_of(session)
             top = (await paths.resolve(metadata, directory)).ino
             for entry in (await metadata.query(top, ListDirectory(top, 0, MAX_PAGE_ITEMS))).entries:
-                ino, data = entry.inode.ino, bytearray(entry.inode.size)
+                ino = entry.inode.ino
+                data = bytearray(entry.inode.size)
                 for _, each in (await load_chunk(metadata, ino, 0)).slices:
                     data[each.offset : each.end] = await objects.read(ino, each, each.offset, each.end)
                 found[entry.name] = bytes(data)

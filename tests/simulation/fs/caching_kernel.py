@@ -119,7 +119,8 @@ class CachingKernel(Kernel):
     # --- replies -----------------------------------------------------------------------------------------------------
 
     async def _send(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
-        device, thread = self.device, next(self._threads)
+        device = self.device
+        thread = next(self._threads)
         device.runnable.add(thread)
         try:
             reply = await device.request(opcode, node, body, gid, thread)
@@ -172,7 +173,8 @@ class CachingKernel(Kernel):
         head = abi.RENAME2_IN if has_flags else abi.LINK_IN
         new_parent, *flags = head.unpack_from(body)
         name, new_name, _ = body[head.size :].split(b"\0")
-        moved, replaced = self._names.pop((parent, name), None), self._names.pop((new_parent, new_name), None)
+        moved = self._names.pop((parent, name), None)
+        replaced = self._names.pop((new_parent, new_name), None)
         if moved is not None:
             self._names[new_parent, new_name] = moved
         if replaced is not None and flags and flags[0] & abi.RENAME_EXCHANGE:
@@ -196,7 +198,8 @@ class CachingKernel(Kernel):
             node = abi.NOTIFY_INVAL_INODE.unpack(body)[0]
             if node not in self._attributes:
                 raise FileNotFoundError(errno.ENOENT, "no such inode")
-            directory, apply = 0, partial(self._invalidate, node)
+            directory = 0
+            apply = partial(self._invalidate, node)
         elif code == abi.Notify.INVAL_ENTRY:
             directory, length, flags = abi.EXPIRE_ENTRY.unpack_from(body)
             apply = partial(self._expire, directory, body[abi.EXPIRE_ENTRY.size :][:length], flags)

@@ -22,7 +22,9 @@ from tests.simulation.fs.history import Call
 from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode, FilesWorld
 
-_NAME, _INNER, _XATTR = b"it", b"inner", b"user.mark"
+_NAME = b"it"
+_INNER = b"inner"
+_XATTR = b"user.mark"
 _MAX_WAITING_LOOKS = 12
 """The number of unanswered looks of a mount at which it stops filling its caches."""
 
@@ -198,10 +200,8 @@ class CoherenceWorkload(Workload):
     def configure(self) -> None:
         """Give the nodes kernels that cache. Some are too old to expire names, and some are short of CPU time."""
         for node in self.world.nodes:
-            is_old, delays = (
-                self.rng.random() < 0.2,
-                self.rng.choice(((0.0,), (0.0, 0.003, 0.015), (*[0.0] * 30, 0.05, 0.4))),
-            )
+            is_old = self.rng.random() < 0.2
+            delays = self.rng.choice(((0.0,), (0.0, 0.003, 0.015), (*[0.0] * 30, 0.05, 0.4)))
             node.make_kernel = partial(CachingKernel, can_expire_names=not is_old, wake_delays=delays)
 
     async def work(self, node: FileNode) -> None:
@@ -227,7 +227,8 @@ class CoherenceWorkload(Workload):
         return [self._keep_changing(program), self._keep_changing(program), self._keep_looking(program)]
 
     async def _keep_changing(self, program: Program) -> None:
-        world, rng = self.world, program.rng
+        world = self.world
+        rng = program.rng
         while not world.calm:
             await asyncio.sleep(rng.uniform(0.0, 1.0))
             subject = rng.choice(self.subjects)
@@ -244,7 +245,8 @@ class CoherenceWorkload(Workload):
 
     async def _keep_looking(self, program: Program) -> None:
         """Look at the subjects that are being changed, so that replies race with invalidations."""
-        node, rng = self.world.nodes[program.home], program.rng
+        node = self.world.nodes[program.home]
+        rng = program.rng
         while not self.world.calm:
             await asyncio.sleep(rng.uniform(0.0, 0.2))
             subject = rng.choice([each for each in self.subjects if each.is_busy] or self.subjects)
@@ -255,14 +257,16 @@ class CoherenceWorkload(Workload):
 
     def _look_everywhere(self, subject: Subject, *, is_optional: bool = False) -> None:
         for node in self.world.nodes:
-            looks, loop = self._looks.setdefault(node.mount, set()), node.programs.loop
+            looks = self._looks.setdefault(node.mount, set())
+            loop = node.programs.loop
             if node.mounted and loop is not None and not (is_optional and len(looks) >= _MAX_WAITING_LOOKS):
                 looks.add(task := loop.create_task(self.look(subject, node)))
                 task.add_done_callback(looks.discard)
 
     async def change(self, subject: Subject, node: FileNode) -> bool:
         """Change a subject on a node, and return whether that has succeeded."""
-        history, number = self.world.history, next(self._versions)
+        history = self.world.history
+        number = next(self._versions)
         subject.is_busy = True
         subject.changes.append(call := history.begin(node.mount, "change", type(subject).__name__, number))
         try:
@@ -272,17 +276,17 @@ class CoherenceWorkload(Workload):
             if not history.excused(call):
                 self._suspect(subject, call, "a change fails")
             return False
-        subject.returned, subject.is_busy = call, False
+        subject.returned = call
+        subject.is_busy = False
         self.world.counts["coherent changes"] += 1
         return True
 
     async def look(self, subject: Subject, node: FileNode) -> None:
         """Look at a subject on a node, and require the version of the last change that has returned, or a later one."""
-        history, returned = self.world.history, subject.returned
-        call, before = (
-            history.begin(node.mount, "look", type(subject).__name__),
-            (subject.is_busy, len(subject.changes)),
-        )
+        history = self.world.history
+        returned = subject.returned
+        call = history.begin(node.mount, "look", type(subject).__name__)
+        before = (subject.is_busy, len(subject.changes))
         try:
             history.end(call, await subject.look(kernel_of(node)))
         except OSError as error:

@@ -43,7 +43,9 @@ class CoherenceRaceWorkload(CoherenceWorkload):
     async def prepare(self) -> None:
         await super().prepare()
         network = self.world.network
-        usual, network.jitter, network.duplicates = (network.jitter, network.duplicates), 0.0, 0.0
+        usual = (network.jitter, network.duplicates)
+        network.jitter = 0.0
+        network.duplicates = 0.0
         await self._run("every kind of change", self._plain, *SUBJECTS)
         await self._run("a slow thread", self._slow_thread, Owner, Recreated)
         for scenario in (self._slow_thread_and_new_leader, self._slow_thread_elsewhere):
@@ -147,7 +149,8 @@ class CoherenceRaceWorkload(CoherenceWorkload):
 
     async def _slow_reply(self, subject: Subject) -> None:
         """A reply reaches the kernel so late that the leader has forgotten it before a full timeout would end."""
-        network, name = self.world.network, self.reader.process.name
+        network = self.world.network
+        name = self.reader.process.name
         links = {(each.process.name, name) for each in self.world.metaservers}
         network.set_cut(network.cut | links)
         self.world.scheduler.later(0.7, lambda: network.set_cut(network.cut - links))
@@ -223,11 +226,13 @@ class CoherenceRaceWorkload(CoherenceWorkload):
 
     async def _acquire_read_lease(self, subject: Subject) -> None:
         """Make `leaser` answer from a read lease, for so long that the leader has not sent it the subject lately."""
-        cache, kernel = self.leaser.read_cache, self.leaser.kernel
+        cache = self.leaser.read_cache
+        kernel = self.leaser.kernel
         for _ in range(_MAX_ATTEMPTS):
             await kernel.listing(subject.directory)
             await asyncio.sleep(_TIMED_OUT)
-            hits, misses = cache.hits, cache.misses
+            hits = cache.hits
+            misses = cache.misses
             await self.look(subject, self.leaser)
             if cache.hits > hits and cache.misses == misses:
                 return
@@ -258,12 +263,14 @@ class CoherenceRaceWorkload(CoherenceWorkload):
 
     async def _change_while_cut_off(self, subject: Subject) -> None:
         """Cut off `leaser`, which keeps filling its kernel's cache from its lease until the lease has expired."""
-        network, name = self.world.network, self.leaser.process.name
+        network = self.world.network
+        name = self.leaser.process.name
         links = {
             link for each in self.world.metaservers for link in ((name, each.process.name), (each.process.name, name))
         }
         network.set_cut(network.cut | links)
-        looks, changing = [], asyncio.create_task(self.change(subject, self.writer))
+        looks = []
+        changing = asyncio.create_task(self.change(subject, self.writer))
         while not changing.done():
             looks.append(asyncio.create_task(self.leaser.kernel.listing(subject.directory)))
             looks.append(asyncio.create_task(self.leaser.kernel.stat(subject.directory)))

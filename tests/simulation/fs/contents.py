@@ -24,7 +24,8 @@ def marked(number: int, size: int) -> bytes:
 
 def marks(data: bytes) -> list[int] | None:
     """Return the numbers of the writes that make up the data, or None if it is malformed."""
-    found, at = [], 0
+    found = []
+    at = 0
     while at + _MARK.size <= len(data):
         number, size = _MARK.unpack_from(data, at)
         size = size or PAGE
@@ -85,7 +86,8 @@ class Hold:
 
     def meets(self, other: Hold) -> bool:
         """Return whether the two locks conflict."""
-        mine, theirs = self.span, other.span
+        mine = self.span
+        theirs = other.span
         if mine is None or theirs is None:
             return mine is theirs and (self.exclusive or other.exclusive)
         return mine.start < theirs.stop and theirs.start < mine.stop and (self.exclusive or other.exclusive)
@@ -105,7 +107,8 @@ class SharedFile:
         """Record that the successful call `by` guarantees the visibility of changes completed before it began."""
         for change in changes:
             if change.by is None and change.call.succeeded and (change.call is by or change.call.done < by.begun):
-                change.sent, change.by = by.done, by
+                change.sent = by.done
+                change.by = by
 
     def unlocked(self, by: Call, changes: list[Change]) -> None:
         """Record an unlock, which guarantees as much as a close.
@@ -157,7 +160,8 @@ class SharedFile:
     def _check_locks(self) -> None:
         history = self.history
         for hold in self.holds:
-            call, others = hold.call, [other for other in self.holds if other is not hold and other.meets(hold)]
+            call = hold.call
+            others = [other for other in self.holds if other is not hold and other.meets(hold)]
             locked = [(other.call.begun, other.ended) for other in others]
             locked += [(each.begun, each.done) for each in history.overdue_recalls if each.mount == call.mount]
             if call.error == errno.EAGAIN and not any(start < call.done and call.begun < end for start, end in locked):

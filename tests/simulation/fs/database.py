@@ -103,7 +103,8 @@ class Database:
         return Cursor(self._keys[:end], dict(self.pairs))
 
     def write(self, batch: Batch, options: Any) -> None:
-        keys, pairs = self._keys, self.pairs
+        keys = self._keys
+        pairs = self.pairs
         for key, end, value in batch.steps:
             if value is not None:
                 if key not in pairs:
@@ -132,7 +133,8 @@ class Database:
         directory = os.open(self._path, os.O_RDONLY)
         os.fsync(directory)
         os.close(directory)
-        self._dirty, self._size = False, len(data)
+        self._dirty = False
+        self._size = len(data)
 
     def property_int_value(self, name: str) -> int:
         return self._size

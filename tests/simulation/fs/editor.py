@@ -22,7 +22,9 @@ class Editor:
 
     def __init__(self, program: Program, file: SharedFile, handle: Handle, since: int) -> None:
         self.program = program
-        self.history, self.kernel, self.rng = program.history, program.kernel, program.rng
+        self.history = program.history
+        self.kernel = program.kernel
+        self.rng = program.rng
         self.file = file
         self.handle = handle
         self._since = since
@@ -74,7 +76,8 @@ class Editor:
 
     async def _read(self, places: tuple[int, ...] = ()) -> None:
         places = places or self._places()
-        call, work = self._call("read", places), self.kernel.read(self.handle, places[0], len(places) * PAGE)
+        call = self._call("read", places)
+        work = self.kernel.read(self.handle, places[0], len(places) * PAGE)
         if await self.program.must(call, work, marks) is None:
             return
         if call.result is None:
@@ -82,7 +85,8 @@ class Editor:
             return
         facts: Facts = {}
         for place, number in itertools.zip_longest(places, call.result):
-            facts["data", place], facts["within", place] = number or 0, number is not None
+            facts["data", place] = number or 0
+            facts["within", place] = number is not None
         self.file.looks.append(Observation(call, facts, call.begun if self.handle.flags & os.O_DIRECT else self._since))
 
     async def _size(self) -> None:
@@ -99,7 +103,8 @@ class Editor:
             self.file.sent(call, [change])
 
     async def _write(self) -> None:
-        places, number = self._places(), next(self.program.load.numbers)
+        places = self._places()
+        number = next(self.program.load.numbers)
         facts: Facts = {("within", place): True for place in PLACES if place <= places[-1]}
         facts |= {("data", place): number for place in places}
         work = self.kernel.write(self.handle, places[0], marked(number, PAGE) * len(places))
@@ -133,7 +138,8 @@ class Editor:
         work = self.kernel.lock(self.handle, fcntl.F_WRLCK if exclusive else fcntl.F_RDLCK, span, wait=wait)
         await self.program.do(call, work)
         if call.succeeded:
-            self._hold, self._since = hold, call.begun
+            self._hold = hold
+            self._since = call.begun
             return
         hold.ended = call.done
         if call.error != errno.EAGAIN or wait:
@@ -143,7 +149,8 @@ class Editor:
         if (hold := self._hold) is None:
             return
         call = self._call("unlock")
-        self._hold, hold.ending = None, call.begun
+        self._hold = None
+        hold.ending = call.begun
         await self.program.must(call, self.kernel.lock(self.handle, fcntl.F_UNLCK, hold.span))
         hold.ended = call.done
         if call.succeeded:

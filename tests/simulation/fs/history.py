@@ -96,7 +96,9 @@ class FileHistory:
         return Call(mount, kind, arguments, self.now(), line=len(self.world.trace), time=self.world.scheduler.time)
 
     def end(self, call: Call, result: Any = None, error: int = 0) -> None:
-        call.done, call.result, call.error = self.now(), result, error
+        call.done = self.now()
+        call.result = result
+        call.error = error
         self.world.note("call", str(call))
         call.line = len(self.world.trace)
         self.world.counts["calls"] += 1

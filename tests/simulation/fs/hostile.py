@@ -58,7 +58,8 @@ class HostileClient:
         self._mounts = itertools.count(1000)
 
     async def run(self, cluster: Cluster) -> None:
-        world, mount = self._world, next(self._mounts)
+        world = self._world
+        mount = next(self._mounts)
         await self._retry(lambda: quotas.create(cluster, FILESYSTEM, TREE, max_bytes=MAX_BYTES, max_files=MAX_FILES))
         request = pb.MountRequest(name=FILESYSTEM, mount=pb.Mount(id=mount, node="hostile", path="/mnt"))
         access = await self._retry(lambda: cluster.mds.filesystems.OpenMount(request, timeout=10))

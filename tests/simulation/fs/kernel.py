@@ -97,7 +97,8 @@ class Device:
         Raises:
             OSError: The reply carries an errno.
         """
-        unique, answer = next(self._uniques), asyncio.get_running_loop().create_future()
+        unique = next(self._uniques)
+        answer = asyncio.get_running_loop().create_future()
         self._requests[unique] = (opcode, node, gid, pid), body, answer
         self._unread.append(unique)
         self._wake()
@@ -146,7 +147,8 @@ class Device:
         size = abi.IN_HEADER.size + len(body)
         data = abi.IN_HEADER.pack(size, opcode, unique, node, 0, gid, pid, 0, 0) + body
         for buffer in buffers:
-            part, data = data[: len(buffer)], data[len(buffer) :]
+            part = data[: len(buffer)]
+            data = data[len(buffer) :]
             buffer[: len(part)] = part
         return size
 
@@ -219,10 +221,12 @@ class Kernel:
         finally:
             for node in nodes:
                 held[node] = held[node] - 1 if shared else 0
-            callbacks, self._on_unlock = self._on_unlock, []
+            callbacks = self._on_unlock
+            self._on_unlock = []
             for callback in callbacks:
                 callback()
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for each in waiting:
                 each.set_result(None)
 
@@ -331,7 +335,8 @@ class Kernel:
     # --- open files --------------------------------------------------------------------------------------------------
 
     async def open(self, node: int, flags: int) -> Handle:
-        thread, body = next(self._threads), abi.OPEN_IN.pack(flags, 0)
+        thread = next(self._threads)
+        body = abi.OPEN_IN.pack(flags, 0)
         try:
             reply = await self._request(Opcode.OPEN, node, body, pid=thread)
         except OSError as error:
@@ -364,7 +369,8 @@ class Kernel:
             return await self.read_through(handle, offset, size)
         # The shared inode lock stands in for the kernel's page locks.
         async with self.locked(handle.node, shared=True):
-            pages, wanted = self._pages.setdefault(handle.node, {}), range(offset, offset + size, PAGE)
+            pages = self._pages.setdefault(handle.node, {})
+            wanted = range(offset, offset + size, PAGE)
             if all(at in pages for at in wanted):
                 self._process.world.counts["reads of pages"] += 1
                 return b"".join(pages[at] for at in wanted)

@@ -84,7 +84,8 @@ class Ledger:
                 self.world.counts["store reports"] += 1
         self.after_command(partition)
         if (records := partition.scan_prefix(keys.SLICE)) != self._records:
-            before, self._records = self._records, records
+            before = self._records
+            self._records = records
             earlier = self.named
             self.named = {name for key, value in records for name in _objects(key, slices.decode_slice(value))}
             for name in sorted(self.named - earlier) if isinstance(command, ReplayJournal | Write | Compact) else ():
@@ -105,7 +106,8 @@ class Ledger:
         return Partition(machine.kv_store, self.filesystem, 0)
 
     def _hear(self, mount: int, clock: int) -> None:
-        history, now = self.history, self.history.now()
+        history = self.history
+        now = self.history.now()
         before, time = self._heard.get(mount, (clock, 0.0))
         seconds = (clock - before) / 1000
         if seconds >= _NOTED:
@@ -113,7 +115,8 @@ class Ledger:
             earlier = sum(each.preceded_by + each.seconds for each in history.silences if each.end == start)
             history.silences.append(Silence(mount, start, now, seconds, time, earlier))
             self.world.note("-", f"mount {mount} is heard at moment {now}, after {seconds:.1f} s")
-        self._heard[mount], history.last_heard[mount] = (clock, self.world.scheduler.time), now
+        self._heard[mount] = (clock, self.world.scheduler.time)
+        history.last_heard[mount] = now
 
     def _deleted(self, name: str) -> None:
         if name in self.named:
@@ -134,12 +137,14 @@ def inconsistency(partition: Partition) -> str | None:
     entries: dict[int, list[int]] = {}
     listed = set()
     for key, value in partition.scan_prefix(keys.ENTRY):
-        parent, entry = keys.unpack(key, 1)[0], msgspec.msgpack.decode(value, type=DirEntry)
+        parent = keys.unpack(key, 1)[0]
+        entry = msgspec.msgpack.decode(value, type=DirEntry)
         entries.setdefault(parent, []).append(entry.ino)
         listed.add((keys.key(keys.POSITION, parent, entry.position), entry.ino.to_bytes(8) + key[9:]))
     if listed != set(partition.scan_prefix(keys.POSITION)):
         return "listings and names differ"
-    reached, names = [ROOT_INO], Counter([ROOT_INO])
+    reached = [ROOT_INO]
+    names = Counter([ROOT_INO])
     for node in reached:
         if node not in inodes:
             return f"node {node} has a name, but no inode"
@@ -161,7 +166,8 @@ def inconsistency(partition: Partition) -> str | None:
         if (inode.links, inode.stored_bytes, node in nameless) != counted:
             return f"{inode} has (links, stored, to be removed) {counted}"
     charged = [inode for node, inode in inodes.items() if node in reached or inode.open_unlinked]
-    usage, used = partition.state.usage, sum(inode.charged_bytes for inode in charged)
+    usage = partition.state.usage
+    used = sum(inode.charged_bytes for inode in charged)
     files = sum(inode.charged_files for inode in charged)
     if (usage.files, usage.bytes) != (files, used):
         return f"{usage}, but there are {files} files with {used} bytes"

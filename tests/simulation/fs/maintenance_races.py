@@ -105,7 +105,8 @@ class _Script:
 
     async def _close_while_the_store_is_away(self) -> None:
         """A journal must not overtake its upload. Random runs store most small writes inline, so they rarely try."""
-        kernel, store = self._kernel, self._world.store
+        kernel = self._kernel
+        store = self._world.store
         while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
             await asyncio.sleep(0.1)
         await kernel.write_through(handle, _BLOCK, bytes(_BLOCK))
@@ -118,7 +119,8 @@ class _Script:
 
     async def _upload_slowly(self) -> None:
         """The mount reports its oldest object while an upload waits, first for a journal and then for a close."""
-        kernel, store = self._kernel, self._world.store
+        kernel = self._kernel
+        store = self._world.store
         while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
             await asyncio.sleep(0.1)
         for blocks in (1, MAX_JOURNALED_DATA // _BLOCK + 1):
@@ -165,7 +167,8 @@ class _Script:
     async def _cancel_during_commit(self) -> None:
         """The compactor is stopped after its command has been applied, and before the reply arrives."""
         compact = await self._plan(await self._create(self._kernel, b"cancelled", *_OVERLAPPING))
-        counts, task = self._world.counts, asyncio.ensure_future(compact())
+        counts = self._world.counts
+        task = asyncio.ensure_future(compact())
         before = counts["compactions"]
 
         def cancel(_: Partition) -> None:
@@ -182,7 +185,8 @@ class _Script:
         """Two slices with the same sequence number become garbage in the same millisecond."""
         handle = await self._create(self._kernel, b"reused", *_OVERLAPPING)
         compact = await self._plan(handle)
-        encode_header, now = state_machine.encode_header, self._world.mds[0].process.wall()
+        encode_header = state_machine.encode_header
+        now = self._world.mds[0].process.wall()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(state_machine, "encode_header", lambda header, _: encode_header(header, now))
             assert await compact()
@@ -194,7 +198,8 @@ class _Script:
 
     async def _maintain_while_a_mount_is_cut_off(self) -> None:
         """A mount returns with a late journal, an uncommitted object, and an open file that was deleted meanwhile."""
-        world, kernel = self._world, self._kernel
+        world = self._world
+        kernel = self._kernel
         deleted = await self._create(self._other, b"deleted", (0, 1))
         await self._other.release(deleted)
         deleted = await kernel.open(deleted.node, os.O_RDONLY)

@@ -83,7 +83,8 @@ class Model:
         return Outcome(self._gone(state, node), state, self.entries(state, node))
 
     def stat(self, state: State, node: int) -> Outcome:
-        gone, links = self._gone(state, node), len(self.parents(state, node))
+        gone = self._gone(state, node)
+        links = len(self.parents(state, node))
         if self._is_directory(node) and not gone:
             links = 2 + sum(map(self._is_directory, self.entries(state, node).values()))
         return Outcome(gone, state, (links, state.get(("mode", node), 0)))
@@ -119,7 +120,8 @@ class Model:
         return Outcome(set(), {key: value for key, value in state.items() if key != (parent, name)})
 
     def rename(self, state: State, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> Outcome:
-        node, there = state.get((parent, name)), state.get((new_parent, new_name))
+        node = state.get((parent, name))
+        there = state.get((new_parent, new_name))
         errors = set(self._gone(state, parent, new_parent))
         if node is None or (there is None and flags & RENAME_EXCHANGE):
             errors.add(ENOENT)
@@ -259,7 +261,8 @@ class Names:
         return best
 
     def _search(self, steps: list[_Step], limit: int) -> _Search:
-        everything, seen = (1 << len(steps)) - 1, set()
+        everything = (1 << len(steps)) - 1
+        seen = set()
         furthest: tuple[int, State] = (-1, {})
         stack: list[Iterator[_SearchState]] = [iter([_SearchState(0, {}, {}, ())])]
         while stack and len(seen) < limit:
@@ -284,7 +287,8 @@ class Names:
         return _Search(steps, steps[furthest[0]], furthest[1], inconclusive)
 
     def _steps(self) -> list[_Step]:
-        history, steps = self.history, []
+        history = self.history
+        steps = []
         fills = {call.arguments[0]: call for call in self.calls if call.kind == "fill"}
         arrived = self._arrived()
         for call in sorted(self.calls, key=lambda call: call.begun):
@@ -337,8 +341,10 @@ class Names:
         unlikely: list[_SearchState] = []
         deadline = min((steps[number].confirmed_at for _, number in late), default=NEVER)
         for number in sorted(due, key=lambda number: steps[number].until):
-            step, then = steps[number], done | 1 << number
-            call, losing_outages = step.call, [loss for loss in step.losses if loss in lost]
+            step = steps[number]
+            then = done | 1 << number
+            call = step.call
+            losing_outages = [loss for loss in step.losses if loss in lost]
             if call.begun > deadline:
                 continue
             after = self._after(step, state)
@@ -381,7 +387,8 @@ class Names:
 
 def _due(steps: list[_Step], done: int) -> list[int]:
     """Return the steps that may come next: those that began before any remaining step ended."""
-    due, end = [], NEVER
+    due = []
+    end = NEVER
     for number in range((~done & done + 1).bit_length() - 1, len(steps)):
         if steps[number].call.begun > end:
             break

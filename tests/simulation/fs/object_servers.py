@@ -28,7 +28,9 @@ from tests.simulation.runtime.loop import Process
 from tests.simulation.runtime.patches import simulated
 
 SERVICE = "objects:6900"
-SERVERS, CHUNKSERVERS, MDS_MEMBERS = ("os1", "os2"), ("cs1", "cs2", "cs3"), ("mds1", "mds2")
+SERVERS = ("os1", "os2")
+CHUNKSERVERS = ("cs1", "cs2", "cs3")
+MDS_MEMBERS = ("mds1", "mds2")
 
 
 class ObjectServers:
@@ -109,7 +111,8 @@ class Scenario(ClientMachine):
         """Upload `puts` objects five seconds apart, and return the duration of the slowest upload in seconds."""
         longest = 0.0
         for _ in range(puts):
-            name, began = f"{1:016x}/o{len(self.objects)}", self.world.scheduler.time
+            name = f"{1:016x}/o{len(self.objects)}"
+            began = self.world.scheduler.time
             self.objects[name] = self.world.rng.randbytes(9000)
             await retry(partial(self.store.put, name, self.objects[name]))
             longest = max(longest, self.world.scheduler.time - began)

@@ -98,7 +98,8 @@ class _Provisioner(ClientMachine):
     """Creates and deletes quota directories, and dies at random steps."""
 
     async def work(self, cluster: Cluster) -> None:
-        world, rng = self.world, self.world.rng
+        world = self.world
+        rng = self.world.rng
         while world.storm:
             name = rng.choice("xy")
             if rng.random() < 0.4:
@@ -125,7 +126,8 @@ class PartitionsLife(FilesLife):
         world.workers.append(WorkerMachine(world, "worker"))
         self.director = self._owner = _Owner(world, History(world), False)
         self.faults = FileFaults(world, self.director, "", False)
-        self.faults.names, self.faults.weights = list(_FAULTS), [1.0] * len(_FAULTS)
+        self.faults.names = list(_FAULTS)
+        self.faults.weights = [1.0] * len(_FAULTS)
         self.faults.interval = 2.0
         world.network.jitter = 0.0  # Slow links would count as delays in step 2.
         self._provisioners = [_Provisioner(world, f"provisioner{number}").process for number in range(2)]
@@ -148,7 +150,8 @@ class PartitionsLife(FilesLife):
     # ---- Steps
 
     def _scale_out(self) -> None:
-        world, owner = self.world, self._owner
+        world = self.world
+        owner = self._owner
         added = [each.process for each in world.metaservers[3:]]
         for process in (*world.processes(), owner.process, world.workers[0].process):
             if process not in added:
@@ -229,8 +232,11 @@ class PartitionsLife(FilesLife):
         self._end_faults()
 
     def _verify(self) -> None:
-        world, ledger, reader = self.world, self._ledger, self.world.nodes[1]
-        world.store.flaky, world.calm = 0.0, True
+        world = self.world
+        ledger = self._ledger
+        reader = self.world.nodes[1]
+        world.store.flaky = 0.0
+        world.calm = True
         self._until(lambda: all(each.done() for each in self._writers), _WITHIN, "calls do not end")
         for each in self._writers:
             each.result()
@@ -257,7 +263,8 @@ class PartitionsLife(FilesLife):
             self._writers.append(self._spawn(node.programs, self._write_files(node, claim)))
 
     async def _write_files(self, node: FileNode, claim: int) -> None:
-        kernel, previous = node.kernel, 0
+        kernel = node.kernel
+        previous = 0
         home = (await kernel.mkdir(claim, b"home%d" % node.mount, 0)).node
         for number in itertools.takewhile(lambda _: not self.world.calm, itertools.count()):
             data = self.world.rng.randbytes(20_000)
@@ -270,7 +277,8 @@ class PartitionsLife(FilesLife):
             if number % 4:
                 del self._synced[previous]
                 await kernel.remove(home, b"%d" % (number - 1), False)
-            previous, self._progress[claim >> INO_BITS, node.mount] = handle.node, self.world.scheduler.time
+            previous = handle.node
+            self._progress[claim >> INO_BITS, node.mount] = self.world.scheduler.time
             await asyncio.sleep(_PAUSE)
 
     async def _open(self, kernel: Kernel, partition: int, name: bytes) -> Handle:

@@ -171,7 +171,8 @@ def simulated_files(world: Any) -> Iterator[None]:
     recall_locks = lock_delegations.LockDelegations._recall
 
     def recalled_locks(self: Any, ino: int) -> Any:
-        history, period = world.history, Call(self._metadata.session, "recall", (ino,), 0)
+        history = world.history
+        period = Call(self._metadata.session, "recall", (ino,), 0)
 
         def become_overdue() -> None:
             period.begun = history.now()

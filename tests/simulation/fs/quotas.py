@@ -120,7 +120,8 @@ class _Program:
         self._load = load
         self._world = load.world
         self._rng = random.Random(load.rng.getrandbits(64))
-        self._kernel, self._mount = node.kernel, node.mount
+        self._kernel = node.kernel
+        self._mount = node.mount
         self._home_name = b"home%d" % load.world.nodes.index(node)
         self._home = 0
         self._names: list[tuple[bytes, int]] = []
@@ -171,7 +172,8 @@ class _Program:
 
     async def _try(self, what: str, work: Awaitable[Any], node: int = 0) -> tuple[int, Any]:
         """Run a call and return its errno and result. Only ENOSPC is expected, unless a journal may have been lost."""
-        error, result = 0, None
+        error = 0
+        result = None
         try:
             result = await work
         except OSError as failure:
@@ -198,7 +200,9 @@ class _Program:
         await self._try(f"release {handle.node}", self._kernel.release(handle), handle.node)
 
     async def _fill(self, handle: Handle) -> WrittenFile:
-        file, offset, accepted = WrittenFile(handle.node), 0, []
+        file = WrittenFile(handle.node)
+        offset = 0
+        accepted = []
         promised = self._rng.choice(_SIZES) if self._rng.random() < 0.2 else 0
         if promised:
             work = self._kernel.preallocate(handle, promised)
@@ -272,6 +276,7 @@ class _Program:
         self._names.append((name, node))
 
     async def _set_xattr(self, name: bytes, node: int) -> None:
-        attribute, value = self._rng.choice((b"user.a", b"user.b")), bytes(self._rng.choice((0, 500, 6000)))
+        attribute = self._rng.choice((b"user.a", b"user.b"))
+        value = bytes(self._rng.choice((0, 500, 6000)))
         await self._try(f"setxattr {len(value)} on {node}", self._kernel.set_xattr(node, attribute, value))
         self._names.append((name, node))

@@ -151,7 +151,8 @@ class FileFaults(Faults):
             weights |= {"new leader": 4, "pause": 4, "reset": 3, "wall clock": 1, "hang": 1, "one-way": 1}
         if focus:
             weights[focus] = 4 if focus == OBJECT_SERVERS else _MAX_TOTAL
-        self.names, self.weights = list(weights), list(weights.values())
+        self.names = list(weights)
+        self.weights = list(weights.values())
         self._cut_off: set[tuple[str, str]] = set()
         self._flaky = self.rng.choice((0.0, 0.0, 0.2))
         self._chosen_victim: Process | None = None
@@ -199,10 +200,8 @@ class FileFaults(Faults):
         if self.rng.random() < 0.6:
             super().pause()
             return
-        process, seconds = (
-            self.rng.choice(self.world.nodes).process,
-            self.rng.choice((1.0, 4.0, 15.0)) * self.rng.random(),
-        )
+        process = self.rng.choice(self.world.nodes).process
+        seconds = self.rng.choice((1.0, 4.0, 15.0)) * self.rng.random()
         self.world.note("fault", f"{process.name} stands still for {seconds:.2f} s")
         process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
 
@@ -213,7 +212,8 @@ class FileFaults(Faults):
             node.kernel.device.traps.append((among, lambda: fault(node) if self.world.storm else None))
 
     def _after_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
-        delay, world = self.rng.choice((0.001, 0.03, 0.3)) * self.rng.random(), self.world
+        delay = self.rng.choice((0.001, 0.03, 0.3)) * self.rng.random()
+        world = self.world
         self._at_an_answer(among, lambda node: world.scheduler.later(delay, lambda: world.storm and fault(node)))
 
     def takeover(self) -> None:
@@ -264,20 +264,23 @@ class FileFaults(Faults):
         """Partition a node from the cluster, usually for long enough that its leases or locks expire."""
         if self._cut_off:
             return
-        name, seconds = node.process.name, self.rng.choice((7.0, 22.0, 22.0, 40.0))
+        name = node.process.name
+        seconds = self.rng.choice((7.0, 22.0, 22.0, 40.0))
         self.world.note("fault", f"{name} is cut off for {seconds:g} s")
         self._cut_off = {link for other in self._names() for link in ((name, other), (other, name))}
         self.network.set_cut(self.network.cut | self._cut_off)
 
         def back() -> None:
-            links, self._cut_off = self._cut_off, set()
+            links = self._cut_off
+            self._cut_off = set()
             self.world.note("fault", f"{name} is back")
             self.network.set_cut(self.network.cut - links)
 
         self.world.scheduler.later(seconds, back)
 
     def store_away(self) -> None:
-        store, seconds = self.world.store, self.rng.choice((0.5, 3.0, 15.0)) * self.rng.random()
+        store = self.world.store
+        seconds = self.rng.choice((0.5, 3.0, 15.0)) * self.rng.random()
         self.world.note("fault", f"the store is away for {seconds:.2f} s")
         store.away = True
         self.world.scheduler.later(seconds, lambda: setattr(store, "away", False))
@@ -308,7 +311,8 @@ class FileFaults(Faults):
 
     def fail_object_server(self) -> None:
         assert self.world.object_servers is not None
-        process, seconds = self.world.object_servers.holder(), self.rng.choice((0.5, 3.0, 16.0))
+        process = self.world.object_servers.holder()
+        seconds = self.rng.choice((0.5, 3.0, 16.0))
         if self.rng.random() < 0.3:
             self.world.note("fault", f"{process.name} is paused for {seconds} s")
             process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
@@ -330,7 +334,8 @@ class FilesLife(ClusterRun):
     world: FilesWorld
 
     def __init__(self, seed: int, events: int, focus: str = "") -> None:
-        self.seed, self.events = seed, events
+        self.seed = seed
+        self.events = events
         self.world = world = FilesWorld(seed)
         rng = random.Random(f"files {seed}")
         if seed > FIXED_SEEDS and seed % 4 == 0:
@@ -344,7 +349,8 @@ class FilesLife(ClusterRun):
         focus = "" if patient or focus == "scarce space" or workload is not Workload else focus
         # In a busy run the mounts hold leases, which requires a cluster that works most of the time.
         busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
-        volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
+        volumes = rng.random() < 0.3 and not busy
+        nodes = rng.choice((2, 3))
         world.lease_settings = {
             "MIN_CHANGES_PER_SECOND": rng.choice((1, 1, 3)),
             "INITIAL_BACKOFF": rng.choice((0.1, 0.1, 10.0)),
@@ -367,12 +373,14 @@ class FilesLife(ClusterRun):
             world.lease_settings["MAX_LEASE_MEMORY"] = 1 << 20
         world.unasked_flushes = rng.choice((0.0, 0.01))
         world.paces = (0.3, 1.0)
-        world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))
+        world.log_segments = rng.choice(((4,), (4,), (12,)))
+        world.checkpoint_seconds = rng.choice((60.0, 3.0))
         world.chunkservers += [MetaMachine(world, number) for number in range(1, rng.choice((4, 4, 5)))]
         world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if volumes]
         if focus == OBJECT_SERVERS:
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
-            world.object_servers, volumes = ObjectServers(world), False
+            world.object_servers = ObjectServers(world)
+            volumes = False
         nodes = 3 if workload is CoherenceRaceWorkload else nodes
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
@@ -386,7 +394,8 @@ class FilesLife(ClusterRun):
         self.load.configure()
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
-            world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))
+            world.store.headroom = 400 * KiB
+            world.store.foreign_bytes = rng.choice((0, 100 * MiB))
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
         self.director.trash_seconds = rng.choice((3, 10)) if seed % 11 in (4, 7, 9) else 0
@@ -426,7 +435,8 @@ class FilesLife(ClusterRun):
         return [*super().clients(), *nodes, *servers, *(each.process for each in self.world.workers)]
 
     def live(self) -> None:
-        world, director = self.world, self.director
+        world = self.world
+        director = self.director
         for process in (*world.processes(), *super().clients()):
             process.start()
         self._until(lambda: director.made, _WITHIN, "the file system is not made")
@@ -462,7 +472,9 @@ class FilesLife(ClusterRun):
         self.world.scheduler.later(0.2, self._watch_replicas)
 
     def _settle(self) -> None:
-        world, director, load = self.world, self.director, self.load
+        world = self.world
+        director = self.director
+        load = self.load
         world.store.flaky = 0.0
         self._end_faults()
         world.calm = True

@@ -91,7 +91,9 @@ class SnapshotWorkload(Workload):
 
     async def _force_races(self, kernel: Kernel, session: MaintenanceSession) -> None:
         """Before the faults start, clone a file whose write is still in a journal, and truncate it during the clone."""
-        store, metadata, execute = self.world.store, session.metadata, session.metadata.execute
+        store = self.world.store
+        metadata = session.metadata
+        execute = session.metadata.execute
         top = (await kernel.lookup(ROOT_INO, b"script")).node
         for number in itertools.count():
             _, handle = await kernel.create(top, b"%d" % number, 0, os.O_RDWR)
@@ -133,7 +135,8 @@ class SnapshotWorkload(Workload):
             for directory in directories:
                 await kernel.sync_directory(directory)
             for number in itertools.takewhile(lambda _: not self.world.calm, itertools.count()):
-                directory, name = directories[number % 2], b"%d" % (number % _FILES)
+                directory = directories[number % 2]
+                name = b"%d" % (number % _FILES)
                 if in_place := number >= _FILES and self.rng.random() < 0.5:
                     handle = await kernel.open((await kernel.lookup(directory, name)).node, os.O_RDWR)
                 else:

@@ -66,5 +66,6 @@ def orphaned_objects(partition: Partition, stored: Iterable[str]) -> list[str]:
 
 def is_abandoned(partition: Partition, name: str) -> bool:
     """Return whether the session that wrote an object has ended, or has moved on to newer objects or processes."""
-    session, number = sessions.load(partition, int(name.partition("/")[0], 16)), int(name.split("_")[1])
+    session = sessions.load(partition, int(name.partition("/")[0], 16))
+    number = int(name.split("_")[1])
     return session.ended or number >> OBJECT_COUNTER_BITS < session.oldest_generation or number < session.oldest_object

@@ -22,7 +22,8 @@ class StaleLeaseWorkload(Workload):
         await super().work(node)
 
     async def _script(self, holder: FileNode, other: FileNode) -> None:
-        world, program = self.world, Program(self, holder, 0)
+        world = self.world
+        program = Program(self, holder, 0)
         while len(self.prepared) < len(self.homes) - 1:
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)

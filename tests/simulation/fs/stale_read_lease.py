@@ -22,7 +22,8 @@ class StaleReadLeaseWorkload(Workload):
         await super().work(node)
 
     async def _script(self, reader: FileNode, writer: FileNode) -> None:
-        world, program = self.world, Program(self, reader, 0)
+        world = self.world
+        program = Program(self, reader, 0)
         while len(self.prepared) < len(self.homes) - 1:
             await asyncio.sleep(0.05)
         directory = await writer.kernel.mkdir(ROOT_INO, b"cached", program._tag("directory"))

@@ -102,7 +102,9 @@ class Store:
 
     async def _ask(self, work: Callable[[], Any]) -> Any:
         assert RUNNING.process is not None
-        asker, network, rng = RUNNING.process.name, self.world.network, self.world.rng
+        asker = RUNNING.process.name
+        network = self.world.network
+        rng = self.world.rng
         answer = asyncio.get_running_loop().create_future()
 
         def settle(result: Any) -> None:

@@ -71,7 +71,8 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
         fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")
     )
     patch.setattr(orphans._Scan, "_add_problem", lambda _, what: world.fail(f"the orphan scan finds that {what}"))
-    write_budget, collect = space.write_budget, orphans.collect
+    write_budget = space.write_budget
+    collect = orphans.collect
 
     async def count_orphans(session: MaintenanceSession) -> orphans.OrphanReport:
         # The full check finds inconsistencies that the scan does not look for.

@@ -25,7 +25,8 @@ from tests.simulation.fs.world import FileNode, FilesWorld
 
 KEEP = 20
 """The retention period of unlinked files, in seconds."""
-_FILES, _DIRECTORIES = (b"a", b"b", b"c"), (b"x", b"y")
+_FILES = (b"a", b"b", b"c")
+_DIRECTORIES = (b"x", b"y")
 _SIZES = (64, 5000, 20000, 20000)
 """The sizes of single writes, in bytes. The largest is too big to be stored inline, so it creates an object."""
 _MADE_WITH = (0o644, 0o755, 0o777)
@@ -50,7 +51,9 @@ class Workload:
         self.pace = rng.choice((0.1, 0.4, 1.0))
         self.share_of_names = rng.choice((0.2, 0.6, 0.9))
         if busy:
-            self.pace, self.share_of_names, self.strangers = 0.3, 0.85, rng.choice((0.03, 0.15))
+            self.pace = 0.3
+            self.share_of_names = 0.85
+            self.strangers = rng.choice((0.03, 0.15))
         self.share_of_locks = 0.35
         self.names = Names(world.history)
         self.files = {(home, name): SharedFile(world.history) for home in self.homes for name in (b"f", b"g")}
@@ -68,7 +71,10 @@ class Workload:
 
     def crowd_locks(self) -> None:
         """Make all mounts compete for the same few files, always under a lock."""
-        self.pace, self.share_of_names, self.strangers, self.share_of_locks = 0.1, 0.05, 0.6, 1.0
+        self.pace = 0.1
+        self.share_of_names = 0.05
+        self.strangers = 0.6
+        self.share_of_locks = 1.0
 
     @property
     def ready(self) -> bool:
@@ -79,7 +85,8 @@ class Workload:
         return [program.watch(), *(program.run() for _ in range(3))]
 
     async def work(self, node: FileNode) -> None:
-        world, home = self.world, self.world.nodes.index(node)
+        world = self.world
+        home = self.world.nodes.index(node)
         program = Program(self, node, home)
         if home not in self.prepared:
             await program.prepare()
@@ -116,14 +123,17 @@ class Program:
         self.world = load.world
         self.history = load.world.history
         self.rng = random.Random(load.rng.getrandbits(64))
-        self.kernel, self.mount, self.home = node.kernel, node.mount, home
+        self.kernel = node.kernel
+        self.mount = node.mount
+        self.home = home
         self._tops: list[Seen] = []
         self._kept: list[Seen] = []
         self._made: list[Seen] = []
         self._beside: list[asyncio.Task[None]] = []
 
     async def prepare(self) -> None:
-        kernel, model = self.kernel, self.load.names.model
+        kernel = self.kernel
+        model = self.load.names.model
         model.tops.add((await kernel.mkdir(ROOT_INO, b"names%d" % self.home, self._tag("directory"))).tag)
         kept = await kernel.mkdir(ROOT_INO, b"kept%d" % self.home, self._tag("directory"))
         for name in (b"f", b"g", b"log"):
@@ -138,7 +148,8 @@ class Program:
             self._kept.append(await self.kernel.lookup(ROOT_INO, b"kept%d" % home))
 
     async def run(self) -> None:
-        rng, load = self.rng, self.load
+        rng = self.rng
+        load = self.load
         of_names = (
             self._create, self._create, self._create, self._mkdir, self._symlink, self._link, self._remove,
             self._remove, self._rename, self._rename, self._chmod, self._stat, self._list, self._read, self._read,
@@ -264,7 +275,9 @@ class Program:
             await self.sync(parent.tag, self.kernel.sync_directory(parent.node))
 
     async def _create(self, parent: Seen) -> None:
-        name, tag, or_open = self._name(_FILES), self._tag("file"), self.rng.random() < 0.3
+        name = self._name(_FILES)
+        tag = self._tag("file")
+        or_open = self.rng.random() < 0.3
         work = self.kernel.create(parent.node, name, tag, os.O_RDWR | (0 if or_open else os.O_EXCL))
         made = await self.do(self._named("make", parent.tag, name, tag, or_open), work, lambda m: self._tag_of(m[0]))
         if made is None:
@@ -274,7 +287,8 @@ class Program:
             await self.close(handle)
             return
         self._made.append(seen)
-        fill, synced = self._named("fill", tag), self.rng.random() < self.load.syncs
+        fill = self._named("fill", tag)
+        synced = self.rng.random() < self.load.syncs
         write = self.call("write", tag)
         await self.must(write, self.kernel.write_through(handle, 0, marked(tag, self.rng.choice(_SIZES))))
         if synced:
@@ -286,19 +300,22 @@ class Program:
             self.history.end(fill, error=write.error or close.error)
 
     async def _mkdir(self, parent: Seen) -> None:
-        name, tag = self._name(_DIRECTORIES), self._tag("directory")
+        name = self._name(_DIRECTORIES)
+        tag = self._tag("directory")
         call = self._named("make", parent.tag, name, tag, False)
         await self.do(call, self.kernel.mkdir(parent.node, name, tag), self._tag_of)
         await self._changed(parent)
 
     async def _symlink(self, parent: Seen) -> None:
-        name, tag = self._name(_FILES), self._tag("link")
+        name = self._name(_FILES)
+        tag = self._tag("link")
         call = self._named("make", parent.tag, name, tag, False)
         await self.do(call, self.kernel.symlink(parent.node, name, tag), self._tag_of)
 
     async def _link(self, parent: Seen) -> None:
         if (file := await self._lookup(parent, self._name(_FILES))) and not file.is_directory:
-            target, name = await self._directory(), self._name(_FILES)
+            target = await self._directory()
+            name = self._name(_FILES)
             await self.do(
                 self._named("link", file.tag, target.tag, name), self.kernel.link(file.node, target.node, name)
             )
@@ -314,11 +331,10 @@ class Program:
 
     async def _rename(self, parent: Seen) -> None:
         rng = self.rng
-        target, usual = (
-            parent if rng.random() < 0.5 else await self._directory(),
-            rng.choice((_FILES, _FILES, _DIRECTORIES)),
-        )
-        name, new_name = self._name(usual), self._name(usual)
+        target = parent if rng.random() < 0.5 else await self._directory()
+        usual = rng.choice((_FILES, _FILES, _DIRECTORIES))
+        name = self._name(usual)
+        new_name = self._name(usual)
         flags = rng.choice((0, 0, 0, RENAME_NOREPLACE, RENAME_EXCHANGE))
         if (parent.node, name) != (target.node, new_name):
             call = self._named("rename", parent.tag, name, target.tag, new_name, flags)
@@ -326,7 +342,8 @@ class Program:
             await self._changed(target)
 
     async def _chmod(self, parent: Seen) -> None:
-        seen, mode = await self._lookup(parent, self._name(_FILES)), 0o700 + self.rng.randrange(32)
+        seen = await self._lookup(parent, self._name(_FILES))
+        mode = 0o700 + self.rng.randrange(32)
         if seen is not None and self.load.names.model.kinds[seen.tag] != "link":
             await self.do(self._named("chmod", seen.tag, mode), self.kernel.chmod(seen, mode))
 
@@ -380,7 +397,8 @@ class Program:
 
     async def _borrow(self, home: int) -> None:
         """Create a temporary hard link, which brings a long-lived file under a lease."""
-        parent, name = self._kept[home].node, b"%d" % next(self.load.numbers)
+        parent = self._kept[home].node
+        name = b"%d" % next(self.load.numbers)
 
         async def borrow() -> None:
             await self.kernel.link(
@@ -410,7 +428,8 @@ class Program:
             await self.close(handle)
 
     async def _edit(self, home: int) -> None:
-        rng, name = self.rng, self.rng.choice((b"f", b"f", b"g"))
+        rng = self.rng
+        name = self.rng.choice((b"f", b"f", b"g"))
         flags = rng.choice(
             (os.O_RDONLY, os.O_RDWR, os.O_RDWR, os.O_RDWR, os.O_RDWR | os.O_DSYNC, os.O_RDWR | os.O_DIRECT)
         )

@@ -156,7 +156,8 @@ class FileNode:
 
     def lose(self) -> None:
         """Lose the mount, through power loss or the death of its keeper and data process."""
-        world, history = self.world, self.world.history
+        world = self.world
+        history = self.world.history
         history.lost[self.mount] = now = history.now()
         history.silences.append(Silence(self.mount, now, NEVER, NEVER))
         # Usually the lost mount is released later. Otherwise the run behaves as if its node had never returned.
@@ -245,7 +246,8 @@ class FileNode:
 
     def hand_over(self, then: Callable[[], None]) -> None:
         """Stop the data process gracefully, as for an upgrade, and call `then` when it has exited."""
-        loop, session = self.process.loop, self._session
+        loop = self.process.loop
+        session = self._session
         if loop is None or session is None:
             return
         self._session = None

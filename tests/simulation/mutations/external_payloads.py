@@ -101,7 +101,8 @@ def emptied_chunks_lose_their_payloads(patch: pytest.MonkeyPatch) -> None:
     original = ChunkDirectory.delete
 
     def delete(self: ChunkDirectory, chunks: Any) -> None:
-        held, self.held = self.held, set()
+        held = self.held
+        self.held = set()
         original(self, chunks)
         self.held = held
 

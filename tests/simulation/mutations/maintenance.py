@@ -73,7 +73,9 @@ def readers_ignore_the_layout(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A compactor deletes its new objects although its command may have been applied", FILES, _RACES)
 def objects_are_deleted_after_an_unknown_outcome(patch: pytest.MonkeyPatch) -> None:
-    original, copy_all, uploaded = Compactor.execute, Compactor._copy_all, list[Slice]()
+    original = Compactor.execute
+    copy_all = Compactor._copy_all
+    uploaded = list[Slice]()
 
     def record(self: Compactor, chunk: Chunk, plan: policy.Plan, targets: list[Slice]) -> Any:
         uploaded[:] = targets
@@ -107,7 +109,8 @@ def garbage_keys_lack_the_layout(patch: pytest.MonkeyPatch) -> None:
     original = slices.remove_slice
 
     def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
-        layout, inode.layout = inode.layout, 0
+        layout = inode.layout
+        inode.layout = 0
         original(partition, inode, key, file_slice)
         inode.layout = layout
 

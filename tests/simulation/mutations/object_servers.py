@@ -52,7 +52,8 @@ def footers_of_deleted_objects_stay(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A ticket is not bound to the mount to which it was issued", OBJECTS, "ticket attacks")
 def tickets_serve_any_reader(patch: pytest.MonkeyPatch) -> None:
-    mac, anyone = tickets._mac, TokenClaims("", 0, 0, "r", 0.0)
+    mac = tickets._mac
+    anyone = TokenClaims("", 0, 0, "r", 0.0)
     patch.setattr(tickets, "_mac", lambda key, fields, _: mac(key, fields, anyone))
 
 

@@ -135,7 +135,8 @@ def checkpoints_hold_newer_writers(patch: pytest.MonkeyPatch) -> None:
     original = state_machine.Copyset._save
 
     async def save(self: state_machine.Copyset, meta: Any, changes: bytes, dirty: Any) -> None:
-        ahead, self.context.io.ahead = self.context.io.ahead, None
+        ahead = self.context.io.ahead
+        self.context.io.ahead = None
         if ahead is not None:
             ahead()
         meta.writers = self.writers.dump()

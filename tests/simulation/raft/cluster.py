@@ -176,7 +176,8 @@ class Simulation:
             if node is elected or group is None or group.raft is None or node.paused_until > self.time:
                 continue
             raft = group.raft
-            active, lease = raft.leadership.active_at, raft.lease_valid(node.now())
+            active = raft.leadership.active_at
+            lease = raft.lease_valid(node.now())
             raft.leadership.active_at = active
             if lease and raft.term < elected.group.raft.term:
                 raise Violation(f"node {elected.number} is elected while node {node.number} holds a lease")
@@ -311,7 +312,8 @@ class Simulation:
 
     def _wipe(self, node: Node) -> None:
         """Delete a replica that the committed membership no longer includes, and recreate it empty."""
-        engine, leader = node.engine, self.leader()
+        engine = node.engine
+        leader = self.leader()
         if engine is None or leader is None or leader.group is None or leader.group.raft is None:
             return
         raft = leader.group.raft

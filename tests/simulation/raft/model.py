@@ -42,7 +42,8 @@ class InvariantChecker:
 
     def sent(self, message: Message) -> None:
         """Record the vote and term of a sent message, which bind the node even after a restart."""
-        node, term = message.src, message.term
+        node = message.src
+        term = message.term
         if message.kind == VOTE or (message.kind == VOTE_REPLY and not message.reject):
             candidate = node if message.kind == VOTE else message.dst
             other = self.votes.setdefault((node, term), candidate)
@@ -96,7 +97,8 @@ class InvariantChecker:
                 ):
                     raise Violation(f"log matching: {entry.index}@{entry.term} on node {node} is not what others have")
                 seen.terms[entry.index] = entry.term
-            seen.last, seen.last_term = last, log.last_term
+            seen.last = last
+            seen.last_term = log.last_term
         commit = raft.commit
         self.durable[node] = raft.persisted_index
         if commit > seen.commit:

@@ -71,7 +71,8 @@ class Node:
         if index > found.base and found.term(index) != term:
             raise Violation(f"node {self.number} had reported {index}@{term} durable, and came back without it")
         self.seen.commit = group.raft.commit
-        self.seen.last, self.seen.last_term = group.raft.log.last, group.raft.log.last_term
+        self.seen.last = group.raft.log.last
+        self.seen.last_term = group.raft.log.last_term
         self.heard = dict.fromkeys(sim.nodes, self.now())
         self.flush()
 
@@ -187,7 +188,8 @@ class Node:
         engine.tick(now)
 
     def checkpoint(self) -> None:
-        engine, group = self.engine, self.group
+        engine = self.engine
+        group = self.group
         if engine is None or group is None or group.installing:
             return
         engine.checkpointed(group, self.machine.save())
@@ -254,7 +256,8 @@ class Node:
             self.engine.mark_dirty(group)
 
     def install(self, state: tuple[int, int], term: int, membership: Membership, answer: Callable[[int], None]) -> None:
-        engine, group = self.engine, self.group
+        engine = self.engine
+        group = self.group
         if engine is None or group is None:
             return
         index = state[0]

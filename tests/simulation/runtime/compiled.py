@@ -21,7 +21,8 @@ MODULES = ("cluster/checker", "runtime/file", "runtime/loop", "runtime/network",
 def build() -> None:
     """Compile the modules unless the build is up to date. Raises CalledProcessError if mypyc fails."""
     sources = [f"tests/simulation/{module}.py" for module in MODULES]
-    ready, wanted = TARGET / "ready", b"".join((ROOT / name).read_bytes() for name in sources)
+    ready = TARGET / "ready"
+    wanted = b"".join((ROOT / name).read_bytes() for name in sources)
     if ready.exists() and ready.read_bytes() == wanted:
         return
     print("compiling the simulated machines (about a minute)", flush=True)

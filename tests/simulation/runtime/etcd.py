@@ -77,10 +77,14 @@ class Etcd:
         """Replace etcd's data while it is stopped."""
         assert not self.process.alive
         self.revision, pairs, leases = state
-        self.pairs, self._leases, self._events, self._undo = dict(pairs), dict(leases), [], []
+        self.pairs = dict(pairs)
+        self._leases = dict(leases)
+        self._events = []
+        self._undo = []
 
     def killed(self) -> None:
-        watches, self._watches = self._watches, []
+        watches = self._watches
+        self._watches = []
         for stream, _, _ in watches:
             stream.fail(grpc.StatusCode.UNAVAILABLE, "Socket closed")
 

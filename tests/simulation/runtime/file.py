@@ -26,9 +26,14 @@ class File:
     def __deepcopy__(self, memo: object) -> File:
         """Copy the file for `copy.deepcopy` of a disk. Pages are immutable, so the copies share them."""
         twin = File()
-        twin.size, twin.durable_size, twin.errors, twin.told = self.size, self.durable_size, self.errors, self.told
-        twin.pages, twin.durable = dict(self.pages), dict(self.durable)
-        twin.unsynced, twin.lost = list(self.unsynced), set(self.lost)
+        twin.size = self.size
+        twin.durable_size = self.durable_size
+        twin.errors = self.errors
+        twin.told = self.told
+        twin.pages = dict(self.pages)
+        twin.durable = dict(self.durable)
+        twin.unsynced = list(self.unsynced)
+        twin.lost = set(self.lost)
         return twin
 
     def read(self, offset: int, length: int) -> bytes:
@@ -48,7 +53,10 @@ class File:
         self.unsynced.append((offset, data))
 
     def truncate(self) -> None:
-        self.pages, self.size, self.unsynced, self.lost = {}, 0, [], set()
+        self.pages = {}
+        self.size = 0
+        self.unsynced = []
+        self.lost = set()
 
     def sync(self) -> None:
         if self.durable_size > self.size:
@@ -140,7 +148,8 @@ class File:
 def _put(pages: dict[int, bytes], offset: int, data: bytes) -> None:
     position = 0
     while position < len(data):
-        page, start = (offset + position) // PAGE, (offset + position) % PAGE
+        page = (offset + position) // PAGE
+        start = (offset + position) % PAGE
         size = min(PAGE - start, len(data) - position)
         part = data[position : position + size]
         old = pages.get(page)

@@ -175,7 +175,8 @@ class Process:
         loop.call_soon(begin)
 
     def kill(self) -> None:
-        loop, self.loop = self.loop, None
+        loop = self.loop
+        self.loop = None
         if loop is None:
             return
         self.crash_after = 0
@@ -196,7 +197,8 @@ class Process:
         """Start or end a hang of the disk."""
         self.hangs = hangs
         if not hangs:
-            stuck, self._stuck = self._stuck, []
+            stuck = self._stuck
+            self._stuck = []
             for ask in stuck:
                 ask()
             if self.paused_until == _NEVER:
@@ -272,7 +274,8 @@ class ProcessLoop:
                 scheduler.at(when, self._turn)
 
     def _turn(self) -> None:
-        process, now = self.process, self._scheduler.time
+        process = self.process
+        now = self._scheduler.time
         self._turns.discard(now)
         if now != self._woken or process.loop is not self:
             # This wake-up was superseded by an earlier one, or the process has died.
@@ -282,7 +285,8 @@ class ProcessLoop:
             if process.paused_until != _NEVER:
                 self._wake(process.paused_until)
             return
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         if timers:
             local = process.monotonic() + 1e-9
             while timers and timers[0][0] <= local:
@@ -302,7 +306,8 @@ class ProcessLoop:
             self._wake((timers[0][0] - process.offset) / process.rate)
 
     def run(self, limit: int) -> None:
-        process, ready = self.process, self._ready
+        process = self.process
+        ready = self._ready
         RUNNING.process = process
         _set_running_loop(self)
         try:
@@ -358,7 +363,8 @@ class ProcessLoop:
         return self._set_timer(Call(callback, args, context, when))
 
     def _set_timer(self, call: Call) -> Call:
-        process, when = self.process, call.moment
+        process = self.process
+        when = call.moment
         if self.alive:
             _push(self._timers, (when, self.next_number(), call))
             if RUNNING.process is not process:
@@ -390,7 +396,8 @@ class ProcessLoop:
                 failure = error
             finally:
                 self.process.threaded = False
-                waits, self.process.thread_waits = self.process.thread_waits, []
+                waits = self.process.thread_waits
+                self.process.thread_waits = []
 
             def settle() -> None:
                 if future.done():

@@ -67,7 +67,8 @@ class Network:
         return SimServer(self, address)
 
     async def connect(self, loop: ProcessLoop, factory: Callable[[], Any], address: str) -> tuple[Any, Any]:
-        source, target = loop.process.name, address.partition(":")[0]
+        source = loop.process.name
+        target = address.partition(":")[0]
         answer: asyncio.Future[Any] = loop.create_future()
 
         def settle(error: OSError | None, transport: Any = None) -> None:
@@ -84,7 +85,8 @@ class Network:
                 return
             connection = Connection(self, loop, factory(), found[0], found[1](), address)
             self.connections[connection] = None
-            server, client = connection.ends[1], connection.ends[0]
+            server = connection.ends[1]
+            client = connection.ends[0]
             found[0].call_soon(server.made)
             self.send(target, source, lambda: settle(None, client))
 
@@ -235,7 +237,8 @@ class SimTransport:
         self._hand_over(chunk)
 
     def _unstick(self) -> None:
-        stuck, self._stuck = self._stuck, deque()
+        stuck = self._stuck
+        self._stuck = deque()
         for chunk in stuck:
             self._hand_over(chunk)
 
@@ -299,7 +302,8 @@ class SimTransport:
 
     def abort(self) -> None:
         if not self.dead:
-            source, target = self.loop.process.name, self.other.loop.process.name
+            source = self.loop.process.name
+            target = self.other.loop.process.name
             other = self.other
             self.network.send(source, target, lambda: other.break_(ConnectionResetError(104, "reset")))
             self.closing = True

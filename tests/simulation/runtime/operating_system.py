@@ -111,7 +111,8 @@ class SimOs:
 
     def write(self, fd: int, data: Any) -> int:
         """Append to the file. The product uses this only to fill a new file from its beginning."""
-        file, data = self._file(fd), bytes(data)
+        file = self._file(fd)
+        data = bytes(data)
         _disk_of(fd).grow(file, file.size + len(data))
         file.write(file.size, data)
         return len(data)

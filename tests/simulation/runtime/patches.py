@@ -85,7 +85,8 @@ class SimEvent:
 
     def set(self) -> None:
         self._set = True
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None:
             waiter()
 

@@ -50,7 +50,8 @@ class Rpc:
         self, loop: ProcessLoop, address: str, method: str, request: bytes, timeout: float
     ) -> asyncio.Future[tuple[Any, ...]]:
         network = self.world.network
-        source, target = loop.process.name, address.partition(":")[0]
+        source = loop.process.name
+        target = address.partition(":")[0]
         future: asyncio.Future[tuple[Any, ...]] = loop.create_future()
 
         def finish(*result: Any) -> None:
@@ -148,7 +149,8 @@ class SimStream:
         self._encode = encode
         self._decode = decode
         self._queue: asyncio.Queue[Any] = asyncio.Queue()
-        self.source, self.target = loop.process.name, address.partition(":")[0]
+        self.source = loop.process.name
+        self.target = address.partition(":")[0]
         self.address = address
         self.method = method
         self.cancelled = False
@@ -199,7 +201,8 @@ class SimStream:
             if self._loop.alive and not self.cancelled:
                 self._loop.call_soon(action)
 
-        network, scheduler = self._rpc.world.network, self._rpc.world.scheduler
+        network = self._rpc.world.network
+        scheduler = self._rpc.world.scheduler
         self._last = max(self._last, scheduler.time + network.delay())
         scheduler.at(self._last, lambda: network.reach(self.target, self.source, arrive))
 
@@ -207,7 +210,9 @@ class SimStream:
 class _Aborted(Exception):
     def __init__(self, code: grpc.StatusCode, details: str, trailing: Any) -> None:
         super().__init__(details)
-        self.code, self.details, self.trailing = code, details, trailing
+        self.code = code
+        self.details = details
+        self.trailing = trailing
 
 
 class SimContext:

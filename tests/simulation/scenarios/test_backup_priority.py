@@ -30,7 +30,8 @@ CHUNKS = 37
 
 @asynccontextmanager
 async def supervised(admin: Administrator, **settings: Any) -> AsyncIterator[BackupService]:
-    service, tasks = await BackupService.start(admin), TaskSet()
+    service = await BackupService.start(admin)
+    tasks = TaskSet()
     term = service.manager.context
     term.config = term.config.model_copy(update=settings)
     tasks.spawn(Supervisor(term, service.runner).run())
@@ -75,13 +76,15 @@ def test_backup_gives_way_when_its_snapshot_takes_promised_space(neighbour_chunk
     async def scenario(admin: Administrator) -> None:
         for path in ("/db", "/neighbour"):
             await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=path, size=GiB))
-        volume, neighbour = await admin.open("/db"), await admin.open("/neighbour")
+        volume = await admin.open("/db")
+        neighbour = await admin.open("/neighbour")
         for device, chunks in ((volume, CHUNKS_PER_SEGMENT), (neighbour, neighbour_chunks)):
             for chunk in range(chunks):
                 await device.write(chunk * CHUNK_SIZE, b"a" * BLOCK_SIZE)
         async with supervised(admin) as service:
             service.manager.context.rate_limit = TokenBucket(1, admin.process.monotonic())
-            backup, other = await service.start_backup("/db"), await service.start_backup("/neighbour", "other")
+            backup = await service.start_backup("/db")
+            other = await service.start_backup("/neighbour", "other")
             await asyncio.sleep(40)
             assert not service.runner.get(backup).ended, "a snapshot that holds nothing may stay"
             await volume.write(0, b"b" * BLOCK_SIZE)

@@ -29,7 +29,8 @@ pytestmark = pytest.mark.timeout(600)
 @pytest.mark.parametrize("victim", ["mds", "cs1", "cs2", "cs3"])
 def test_backup_and_restore_survive_a_crash_at_every_step(victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The service's own requests to chunkservers count as steps too."""
-    steps, call = Steps(monkeypatch), CopysetClient.call
+    steps = Steps(monkeypatch)
+    call = CopysetClient.call
 
     async def counted_call(*arguments: Any, **options: Any) -> Any:
         await steps.step()
@@ -72,7 +73,8 @@ async def test_resumed_upload_does_not_adopt_a_truncated_object(admin: Administr
     await admin.until("the upload waits", lambda: service.runner.get_error(service.runner.get(backup)))
     (name,) = service.names("pack")
     store.objects[name] = store.objects[name][:9]
-    store.on_upload, store.full = lambda _: None, False
+    store.on_upload = lambda _: None
+    store.full = False
     await service.finish(backup)
     await service.restore(backup, "/restored")
     await admin.expect({"/restored": "abcd"})
@@ -102,7 +104,8 @@ async def test_failing_clean_up_does_not_block_the_expiry_of_later_tasks(admin: 
     await admin.until("the upload waits", lambda: service.runner.get_error(service.runner.get(failed)))
     await service.runner.redirect(failed, has_index=True)
     await service.manager.cancel(failed)
-    service.store.on_upload, service.store.away = lambda _: None, False
+    service.store.on_upload = lambda _: None
+    service.store.away = False
     await service.finish(failed, check=False)
     await service.back_up("/v")
     service.store.away = True
@@ -139,7 +142,8 @@ async def test_partial_restore_lists_what_is_lost_until_the_next_backup_heals_it
     await service.back_up("/v", "first")
     before = service.names("pack")
     await admin.write("/v", "..c.")
-    backup, manager = await service.back_up("/v"), service.manager
+    backup = await service.back_up("/v")
+    manager = service.manager
     (victim,) = set(service.names("pack")) - set(before)
     del service.store.objects[victim]
     failed = await service.finish((await manager.restore(backup, TargetVolume(path="/new"))).id, check=False)

@@ -191,7 +191,9 @@ def test_restore_check_allows_only_the_progress_of_a_key_rotation_to_differ() ->
         key = WrappedKey(f"master{key_version}", bytes([key_version]), ciphertext, previous)
         return EntryRecord(id=2, parent=1, name="late", data_key=key, key_version=key_version)
 
-    before, rotating, rotated = volume(0, b"old"), volume(1, b"new", previous="00"), volume(1, b"new")
+    before = volume(0, b"old")
+    rotating = volume(1, b"new", previous="00")
+    rotated = volume(1, b"new")
     assert is_same_volume(lost=rotated, restored=rotating)
     assert is_same_volume(lost=rotating, restored=before)
     assert not is_same_volume(lost=rotated, restored=before)

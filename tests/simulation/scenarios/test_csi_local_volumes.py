@@ -27,7 +27,8 @@ def test_restarted_controller_follows_a_copy_whose_disk_is_down() -> None:
     """After a final error, the provisioner would forget the request, although the copy still creates its volume."""
 
     async def scenario(admin: LocalAdministrator) -> None:
-        service, backend = await BackupService.start(admin), BlockBackend(admin.mds, "driver")
+        service = await BackupService.start(admin)
+        backend = BlockBackend(admin.mds, "driver")
         api = BackupsService(lambda: service.manager, tls=False)
         backend.backups.rpc = SimpleNamespace(
             Copy=partial(api.Copy, context=None), GetTask=partial(api.GetTask, context=None)

@@ -74,8 +74,10 @@ class Sidecars:
 
 def test_copies_keep_their_content_and_a_new_controller_finds_them_without_their_sources() -> None:
     async def scenario(admin: FilesAdministrator) -> None:
-        sidecars, before = Sidecars(admin), admin.files
-        local, backup = await sidecars.snapshot("one", SOURCE), await sidecars.snapshot("two", SOURCE, type="backup")
+        sidecars = Sidecars(admin)
+        before = admin.files
+        local = await sidecars.snapshot("one", SOURCE)
+        backup = await sidecars.snapshot("two", SOURCE, type="backup")
         await admin.write_files(a=30_000)
         sources = {"local": {"snapshot": local}, "backup": {"snapshot": backup}}
         sources |= {f"clone{number}": {"volume": SOURCE} for number in range(5)}

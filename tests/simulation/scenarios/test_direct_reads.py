@@ -48,7 +48,8 @@ class Tenant:
     """One mount of a file system, which may also send requests that a real mount would not."""
 
     def __init__(self, scenario: Scenario, filesystem: int, session: int) -> None:
-        cluster, self._session = scenario.cluster, session
+        cluster = scenario.cluster
+        self._session = session
         expires = cluster.clock.wall() + 86400
         token = Keyring.load(KEYRING).sign(f"{SCOPE}:{filesystem}", epoch=session, rights="rw", expires=expires)
         self.channels = cluster.channels(lambda: token)
@@ -153,7 +154,8 @@ async def attacks(scenario: Scenario) -> None:
         await assert_refused(mount.use(part, *widened), "outside the ticket")
     await assert_refused(mount.use(part, 1, 1), "not aligned", InvalidArgument)
 
-    ticket, channel = tickets.verify(part.ticket, None, None), mount.channels.channel(part.address)
+    ticket = tickets.verify(part.ticket, None, None)
+    channel = mount.channels.channel(part.address)
     header = CHUNK.pack(
         ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.offset, BLOCK_SIZE, 0,
         ticket.next_seq, 0,
@@ -176,10 +178,12 @@ def test_ticket_allows_only_its_reader_to_read_only_its_range_for_a_limited_time
 
 async def flood(kind: MessageType, monkeypatch: pytest.MonkeyPatch, scenario: Scenario) -> None:
     """Many reads arrive in one packet, so the chunkserver handles all of them before it can send any reply."""
-    mount, count = Tenant(scenario, 1, 11), 12
+    mount = Tenant(scenario, 1, 11)
+    count = 12
     await mount.write(FLOOD_SIZE)
     part = await mount.ticket()
-    ticket, channels = tickets.verify(part.ticket, None, None), mount.channels
+    ticket = tickets.verify(part.ticket, None, None)
+    channels = mount.channels
     writer = (ticket.volume, ticket.epoch, ticket.generation)
     meta = {
         MessageType.TICKET_READ: tickets.READ.pack(0, FLOOD_SIZE, 0, 0) + part.ticket,
@@ -271,7 +275,9 @@ async def reused_blocks(scenario: Scenario) -> None:
         await assert_refused(mount.use(part), "freed")
 
         # The blocks are reused while a read waits for the disk.
-        part, read_range, is_waiting = await new_ticket(), ChunkService.read_range, [True]
+        part = await new_ticket()
+        read_range = ChunkService.read_range
+        is_waiting = [True]
 
         async def slow_read(*arguments: Any) -> Any:
             while is_waiting:
@@ -363,7 +369,8 @@ def test_small_reads_transfer_little_and_are_verified_also_with_a_snapshot_of_th
 
 
 async def faults(scenario: Scenario) -> None:
-    mount, world = Tenant(scenario, 1, 11), scenario.world
+    mount = Tenant(scenario, 1, 11)
+    world = scenario.world
     await mount.write(SIZE)
 
     async def delay_of_reads(reader: Tenant) -> float:
@@ -406,7 +413,8 @@ SCENARIOS = {"ticket attacks": attacks, "reused blocks": reused_blocks}
 
 async def encrypted_ranges(scenario: Scenario) -> None:
     mount = Tenant(scenario, 1, 11)
-    mount.cipher, size = FileCipher(bytes(32)), OBJECT_SIZE + ENCRYPTION_UNIT + 5
+    mount.cipher = FileCipher(bytes(32))
+    size = OBJECT_SIZE + ENCRYPTION_UNIT + 5
     await mount.write(size)
     await mount.wait_for_direct_reads()
     for start, end, transferred in (

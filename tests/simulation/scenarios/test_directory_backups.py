@@ -70,7 +70,11 @@ async def failure_of(admin: FilesAdministrator, starting: Awaitable[Task]) -> Ta
 @pytest.mark.parametrize("operation", ["backup", "restore", "delete"])
 def test_task_survives_a_crash_of_the_service_at_every_step(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each request to etcd, a metaserver or a store is a step. The request of the client is repeated after a crash."""
-    step, left, backup, is_interrupted, victim = 0, -1, "", False, None
+    step = 0
+    left = -1
+    backup = ""
+    is_interrupted = False
+    victim = None
 
     def counted(method: Any) -> Any:
         async def call(*arguments: Any, **options: Any) -> Any:
@@ -88,7 +92,8 @@ def test_task_survives_a_crash_of_the_service_at_every_step(operation: str, monk
 
     async def scenario(admin: FilesAdministrator) -> None:
         nonlocal step, left, backup, is_interrupted, victim
-        service, victim = admin.service, admin
+        service = admin.service
+        victim = admin
         while True:
             if not is_interrupted:
                 if operation != "backup":
@@ -114,7 +119,8 @@ def test_task_survives_a_crash_of_the_service_at_every_step(operation: str, monk
                 assert not admin.bucket.objects and not await admin.snapshots()
             if not is_interrupted:
                 break
-            step, is_interrupted = step + 1, False
+            step = step + 1
+            is_interrupted = False
         print(f"{operation}: {step} steps")
         assert step >= (5 if operation == "delete" else 10)
         await admin.check_nothing_leaks()
@@ -142,7 +148,9 @@ async def test_incremental_backups_can_be_deleted_in_any_order(admin: FilesAdmin
 
 @simulated
 async def test_each_damaged_or_missing_object_is_named_and_not_restored_or_reused(admin: FilesAdministrator) -> None:
-    backup, manager, objects = await admin.back_up("one"), admin.service.manager, admin.bucket.objects
+    backup = await admin.back_up("one")
+    manager = admin.service.manager
+    objects = admin.bucket.objects
     for name in admin.service.names("pack") + admin.service.names("list"):
         intact = objects[name]
         for damaged in ({name: intact[::-1]}, {}):
@@ -162,7 +170,8 @@ async def test_each_damaged_or_missing_object_is_named_and_not_restored_or_reuse
 
 @simulated
 async def test_partial_restore_names_the_files_that_have_lost_data(admin: FilesAdministrator) -> None:
-    backup, service = await admin.back_up("one"), admin.service
+    backup = await admin.back_up("one")
+    service = admin.service
     del admin.bucket.objects[victim := service.names("pack")[1]]
     task = await service.finish((await service.manager.restore(backup, TARGET, allow_loss=True)).id)
     assert task.problems == (f"b, bytes 0 to 39999: /store/{victim}",)
@@ -182,7 +191,8 @@ async def test_file_whose_objects_were_rewritten_uploads_only_what_has_changed(a
 
 @simulated
 async def test_backup_waits_for_an_unreachable_store_and_names_a_lost_object(admin: FilesAdministrator) -> None:
-    store, files = admin.world.store, admin.files
+    store = admin.world.store
+    files = admin.files
     store.away = True
     await admin.until_waiting(backup := await admin.start_backup("one"))
     await admin.write_files(a=10)
@@ -202,7 +212,9 @@ async def test_backup_waits_for_an_unreachable_store_and_names_a_lost_object(adm
 
 @simulated
 async def test_tasks_keep_their_progress_while_the_bucket_is_unreachable(admin: FilesAdministrator) -> None:
-    service, bucket, uploads = admin.service, admin.bucket, []
+    service = admin.service
+    bucket = admin.bucket
+    uploads = []
     await admin.write_files(d=40_000, e=40_000, f=40_000)
 
     def on_upload(process: Any) -> None:
@@ -228,7 +240,8 @@ async def test_tasks_keep_their_progress_while_the_bucket_is_unreachable(admin: 
 
 @simulated
 async def test_cancelled_restore_leaves_nothing(admin: FilesAdministrator) -> None:
-    backup, service = await admin.back_up("one"), admin.service
+    backup = await admin.back_up("one")
+    service = admin.service
     admin.world.store.on_upload = lambda _: setattr(admin.bucket, "away", True)
     await admin.until_waiting(task := (await service.manager.restore(backup, TARGET)).id)
     assert (await service.manager.cancel(task)).ended
@@ -238,7 +251,8 @@ async def test_cancelled_restore_leaves_nothing(admin: FilesAdministrator) -> No
 
 @simulated
 async def test_restore_that_cannot_succeed_is_refused_before_it_starts(admin: FilesAdministrator) -> None:
-    backup, service = await admin.back_up("one"), admin.service
+    backup = await admin.back_up("one")
+    service = admin.service
     used = await quotas.usage(admin.connection, FILESYSTEM, CLAIM)
 
     async def expect(error: type[Exception], **changes: Any) -> None:
@@ -269,12 +283,15 @@ async def test_restore_that_cannot_succeed_is_refused_before_it_starts(admin: Fi
 
 @simulated
 async def test_forged_backup_creates_nothing_and_leaves_other_directories_alone(admin: FilesAdministrator) -> None:
-    manager, numbers = admin.service.manager, itertools.count()
+    manager = admin.service.manager
+    numbers = itertools.count()
     top = TreeInode(0, 0, b"", stat.S_IFDIR, 0, 0, 0, 0, 0, 4096)
-    file, extent = replace(top, index=1, name=b"f", mode=stat.S_IFREG, size=4), Extent(1, 0, 4)
+    file = replace(top, index=1, name=b"f", mode=stat.S_IFREG, size=4)
+    extent = Extent(1, 0, 4)
 
     async def forge(*items: Any, files: int = 2, used_bytes: int = 4) -> str:
-        key, repository = format.make_id(bytes(8), "elsewhere", next(numbers), 0), manager.context.repository
+        key = format.make_id(bytes(8), "elsewhere", next(numbers), 0)
+        repository = manager.context.repository
         header = format.BackupHeader(
             id=key, name="forged", filesystem="x", files=files, used_bytes=used_bytes, key="k1"
         )
@@ -338,9 +355,12 @@ async def test_backup_of_a_snapshot_outlives_the_directory_and_never_mixes_snaps
 
 @simulated
 async def test_waiting_backup_gives_way_when_the_object_store_runs_short(admin: FilesAdministrator) -> None:
-    store, tasks = admin.world.store, TaskSet()
+    store = admin.world.store
+    tasks = TaskSet()
     tasks.spawn(Supervisor(admin.service.manager.context, admin.service.runner).run())
-    admin.bucket.full, store.headroom, store.foreign_bytes = True, 5 * GiB, 5 * GiB
+    admin.bucket.full = True
+    store.headroom = 5 * GiB
+    store.foreign_bytes = 5 * GiB
     await admin.until_waiting(backup := await admin.start_backup("one"))
     await asyncio.sleep(60)
     assert not admin.service.runner.get(backup).error
@@ -352,7 +372,9 @@ async def test_waiting_backup_gives_way_when_the_object_store_runs_short(admin: 
 
 @simulated
 async def test_working_backup_gives_way_before_its_snapshot_gets_writes_refused(admin: FilesAdministrator) -> None:
-    store, tasks, term = admin.world.store, TaskSet(), admin.service.manager.context
+    store = admin.world.store
+    tasks = TaskSet()
+    term = admin.service.manager.context
     await quotas.set_quota(admin.connection, FILESYSTEM, CLAIM, max_bytes=150_000)
     tasks.spawn(Supervisor(term, admin.service.runner).run())
     term.rate_limit = TokenBucket(1, admin.process.monotonic())

@@ -27,7 +27,8 @@ def added(script: Script) -> StorageMachine:
 
 def miss_the_last_step(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     """Move the only replica to the newest chunkserver, and cut its power when joint consensus ends."""
-    world, new = script.world, script.world.chunkservers[-1].process
+    world = script.world
+    new = script.world.chunkservers[-1].process
     next_step = MembershipChange.next_step
 
     def fatal(change: MembershipChange) -> Membership | None:
@@ -48,7 +49,9 @@ def test_drain_of_the_only_replica_completes_when_the_target_misses_the_final_me
     both: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with scripted(1, replicas=1) as script:
-        world, old, new = script.world, script.machine(1).process, added(script).process
+        world = script.world
+        old = script.machine(1).process
+        new = added(script).process
         miss_the_last_step(script, monkeypatch)
         if both:
             world.kill(old, power=True)
@@ -69,7 +72,8 @@ def test_tables_of_a_removed_replica_are_freed_without_the_garbage_collector() -
 
     with scripted(1, copysets=3, replicas=1) as script:
         added(script)
-        copysets, markers = script.machine(1).server.copysets.by_group, weakref.WeakSet[Marker]()
+        copysets = script.machine(1).server.copysets.by_group
+        markers = weakref.WeakSet[Marker]()
         for group in copysets:
             # A compiled `Copyset` cannot be referenced weakly, so watch an object that it keeps alive.
             copysets[group].payloads.marker = Marker()
@@ -87,7 +91,8 @@ def test_tables_of_a_removed_replica_are_freed_without_the_garbage_collector() -
 
 def test_chunkserver_receiving_a_replica_is_not_retired() -> None:
     with scripted(1, replicas=1) as script:
-        new, refused = added(script), []
+        new = added(script)
+        refused = []
 
         async def retire(cluster: Cluster) -> None:
             request = pb.SetChunkServerStateRequest(chunkserver_id=2, admin=pb.ADMIN_STATE_RETIRED)

@@ -36,7 +36,8 @@ from tests.simulation.runtime.disk import Disk
 from tests.simulation.scenarios.test_encryption import lose_active_key, set_keyring
 
 pytestmark = pytest.mark.timeout(600)
-INLINE, IN_OBJECT = b"inline secret " * 20, b"object secret " * 3000
+INLINE = b"inline secret " * 20
+IN_OBJECT = b"object secret " * 3000
 
 
 def encrypted(scenario: Callable[[FilesAdministrator], Awaitable[None]]) -> Callable[[], None]:
@@ -167,7 +168,8 @@ async def test_missing_key_is_named_and_never_looks_like_corruption(admin: Files
     def mount(number: int, *, again: bool) -> Awaitable[FilesystemMount]:
         return FilesystemMount.open(admin.connection, FILESYSTEM, pb.Mount(id=number, node="n"), 1, again=again)
 
-    running, right = await mount(1, again=False), admin.world.master_keys
+    running = await mount(1, again=False)
+    right = admin.world.master_keys
     await admin.write_files(in_object=IN_OBJECT[:-1])
     objects = dict(admin.world.store.objects)
     for keyring in (Keyring("k2", {"k2": bytes(32)}), Keyring("k1", {"k1": bytes(32)})):
@@ -229,7 +231,8 @@ async def test_every_partition_refuses_plain_data(admin: FilesAdministrator) -> 
 
 @encrypted
 async def test_backup_from_before_a_rotation_makes_up_for_a_lost_key(admin: FilesAdministrator) -> None:
-    old, backup = admin.world.master_keys, admin.back_up_metadata()
+    old = admin.world.master_keys
+    backup = admin.back_up_metadata()
     admin.worker.process.start()
     await replace_key(admin)
     await lose_active_key(admin, old)

@@ -74,7 +74,9 @@ async def replace_key(admin: Administrator) -> None:
 @encrypted
 async def test_unaligned_and_batched_io_matches_a_model_across_a_chunk_boundary(admin: Administrator) -> None:
     await admin.create("/v", "....")
-    rng, base, model = random.Random(1), CHUNK_SIZE - 64 * KiB, bytearray(128 * KiB)
+    rng = random.Random(1)
+    base = CHUNK_SIZE - 64 * KiB
+    model = bytearray(128 * KiB)
     volume = await admin.open("/v")
 
     async def batched(start: Callable[..., bool], *arguments: Any) -> Any:
@@ -84,7 +86,8 @@ async def test_unaligned_and_batched_io_matches_a_model_across_a_chunk_boundary(
         return await result
 
     for step in range(24):
-        start, length = rng.randrange(len(model) - 40000), rng.randrange(1, 40000)
+        start = rng.randrange(len(model) - 40000)
+        length = rng.randrange(1, 40000)
         data = bytes(length) if step % 3 == 2 else rng.randbytes(length)
         await (volume.discard(base + start, length) if step % 3 == 2 else volume.write(base + start, data))
         model[start : start + length] = data
@@ -275,7 +278,8 @@ async def test_old_key_is_needed_while_a_copyset_with_data_is_down(admin: Admini
 async def test_writer_reopens_its_session_and_continues_while_the_key_is_missing(admin: Administrator) -> None:
     await admin.create("/v", "a...")
     await admin.snapshot("/v@s")
-    writer, right = await admin.open("/v"), admin.world.master_keys
+    writer = await admin.open("/v")
+    right = admin.world.master_keys
     await set_keyring(admin, Keyring("k2", {"k2": bytes(32)}))
     for name in ("/v", "/v@s"):
         with pytest.raises(FailedPrecondition, match="needs the key 'k1'"):
@@ -290,7 +294,8 @@ async def test_writer_reopens_its_session_and_continues_while_the_key_is_missing
 
 @encrypted
 async def test_pvc_gets_the_encryption_of_its_class_whatever_its_source(admin: Administrator) -> None:
-    service, backend = await BackupService.start(admin), BlockBackend(admin.mds, "driver")
+    service = await BackupService.start(admin)
+    backend = BlockBackend(admin.mds, "driver")
     rpc = BackupsService(lambda: service.manager, tls=False)
     backend.backups.rpc = SimpleNamespace(
         Copy=partial(rpc.Copy, context=None), GetTask=partial(rpc.GetTask, context=None)
@@ -341,7 +346,8 @@ async def test_volume_that_should_be_encrypted_is_never_published_as_plain(admin
         )
         await controller.ControllerPublishVolume(request, None)
 
-    secret, plain = await create("secret", encrypted="true"), await create("plain")
+    secret = await create("secret", encrypted="true")
+    plain = await create("plain")
     with pytest.raises(FailedPrecondition, match="has no key"):
         await publish(plain, like=secret)
     assert not (await backend.get(plain.volume_id)).attached_node
@@ -361,7 +367,8 @@ async def lose_active_key(admin: Administrator, old: Keyring) -> None:
 @encrypted
 async def test_backup_from_before_a_rotation_makes_up_for_a_lost_key(admin: Administrator) -> None:
     await admin.create("/v", "v...")
-    old, backup = admin.world.master_keys, admin.back_up_metadata()
+    old = admin.world.master_keys
+    backup = admin.back_up_metadata()
     await replace_key(admin)
     await lose_active_key(admin, old)
     await admin.restore_metadata(backup)

@@ -45,7 +45,8 @@ class Writer(ClientMachine):
         self._count = 0
 
     async def work(self, cluster: Cluster) -> None:
-        mds, pool = cluster.mds, pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
+        mds = cluster.mds
+        pool = pb.CreatePoolRequest(name="default", replicas=3, copysets=1)
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path="/v", size=GiB)
         await retry_until_ready(lambda: mds.namespace.CreateVolume(volume, timeout=5))
@@ -373,7 +374,8 @@ def test_file_with_an_unapplied_payload_outlives_its_emptied_chunk() -> None:
 @pytest.mark.parametrize("end", ["merge", "retire", "delete"])
 def test_later_entries_explain_what_is_missing_of_a_payload_that_was_in_a_snapshot(end: str) -> None:
     async def scenario(follower: Replica) -> None:
-        copyset, log = follower.member.machine, follower.member.log.groups[GROUP]
+        copyset = follower.member.machine
+        log = follower.member.log.groups[GROUP]
 
         def commit(header: bytes, payload: bytes) -> None:
             follower.commit = len(follower.entries) + 1

@@ -132,7 +132,8 @@ def test_simulation_is_deterministic_for_a_seed() -> None:
 
 
 def _use(engine: KvStore) -> list[Any]:
-    rng, found = random.Random(1), []
+    rng = random.Random(1)
+    found = []
     for _ in range(300):
         low, high = sorted(bytes(rng.choices(b"abc", k=rng.randint(1, 3))) for _ in range(2))
         frozen = engine.create_view()
@@ -148,7 +149,8 @@ def _use(engine: KvStore) -> list[Any]:
 
 
 def test_simulated_database_behaves_like_rocksdb(tmp_path: Path) -> None:
-    cache, world = shared_cache(1 << 20), FilesWorld(1)
+    cache = shared_cache(1 << 20)
+    world = FilesWorld(1)
     real = _use(KvStore(tmp_path / "db", cache, create=True))
     with simulated_files(world):
         process = Process(world, "machine", None)  # type: ignore[arg-type]
@@ -274,7 +276,8 @@ def test_checker_lets_an_outage_delay_a_change_only_until_its_directory_is_synce
 def test_checker_does_not_let_a_second_outage_reorder_the_changes_that_the_first_delayed() -> None:
     story = Story()
     story.names.model.kinds[4] = "file"
-    history, start = story.history, story.history.now()
+    history = story.history
+    start = story.history.now()
     story.names.calls.append(overlapping := history.begin(1, "make", TOP, b"b", 3, False))
     story.call(1, "make", TOP, b"a", 2, False, result=2)
     story.call(2, "list", TOP, result={})
@@ -303,7 +306,8 @@ def test_checker_does_not_delay_a_call_that_changed_nothing() -> None:
 @pytest.mark.parametrize("second_outage", [False, True])
 def test_checker_lets_a_second_outage_delay_a_change_that_waited_for_the_first(second_outage: bool) -> None:
     story = Story()
-    history, start = story.history, story.history.now()
+    history = story.history
+    start = story.history.now()
     story.call(1, "make", TOP, b"a", 2, False, result=2)
     story.names.calls.append(waiting := history.begin(1, "make", TOP, b"b", 3, False))
     history.silences.append(Silence(1, start, history.now(), LEASE))

@@ -11,7 +11,10 @@ HANG = 30.0
 def steady(run: Simulation, seconds: float) -> tuple[list[int], float]:
     """Propose a command every 100 ms. Return the successive leaders and the longest gap between acknowledgements."""
     leaders: list[int] = []
-    longest, acknowledged, last, due = 0.0, 0, run.time, run.time
+    longest = 0.0
+    acknowledged = 0
+    last = run.time
+    due = run.time
     until = run.time + seconds
     while run.time < until:
         run._step()
@@ -26,7 +29,8 @@ def steady(run: Simulation, seconds: float) -> tuple[list[int], float]:
                 continue
             leader.flush()
         if len(run.truth.acked) > acknowledged:
-            acknowledged, last = len(run.truth.acked), run.time
+            acknowledged = len(run.truth.acked)
+            last = run.time
         longest = max(longest, run.time - last)
     return leaders, longest
 

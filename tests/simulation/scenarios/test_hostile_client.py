@@ -114,13 +114,16 @@ def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes() -> None:
 def test_volume_token_cannot_forge_the_facts_that_a_restore_uses() -> None:
     async def scenario(script: Script, cluster: Cluster) -> None:
         attacker, group, _ = await create(cluster, "/attacker")
-        tables, session = script.world.term().context.tables, attacker._session
+        tables = script.world.term().context.tables
+        session = attacker._session
         entry = tables.entries[attacker.volume_id]
         facts = VolumeFacts(replace(entry, size=1024 * GiB), "/chosen", [], []).encode()
         request = msgspec.msgpack.encode(FactsRequest(group, entry.id, 1 << 62, facts))
         with refused(PermissionDenied):
             await attacker._data.calls.call(MessageType.FACTS, group, lambda *_: request, b"", length=-1)
-        session.volume.size, session.volume.path, session.volume.labels["chosen"] = 1024 * GiB, "/chosen", "yes"
+        session.volume.size = 1024 * GiB
+        session.volume.path = "/chosen"
+        session.volume.labels["chosen"] = "yes"
         pairs = restore.records(script.world.etcd.backup())
         await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
         await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
@@ -132,7 +135,8 @@ def test_volume_token_cannot_forge_the_facts_that_a_restore_uses() -> None:
 
 async def attack_chunk(attacker: BlockVolume, group: int, chunk: int) -> None:
     """Send every request type for the chunk. Each change must be refused, and no read may return data."""
-    data, session = attacker._data, attacker._session
+    data = attacker._data
+    session = attacker._session
 
     async def send(kind: MessageType, meta: bytes, payload: bytes = b"") -> bytes:
         return bytes((await data.calls.call(kind, group, lambda *_: meta, payload, length=-1)).payload)

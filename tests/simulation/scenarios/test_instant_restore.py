@@ -57,7 +57,8 @@ class ServiceMachine(ClientMachine):
         admin.nodes.append(self)
 
     async def work(self, cluster: Cluster) -> None:
-        self.connection, self.service = cluster, None
+        self.connection = cluster
+        self.service = None
         self.service = await BackupService.start(self, self.store, ttl=10)
         while True:
             while self.orders:
@@ -106,7 +107,8 @@ async def test_only_reads_of_unrestored_data_wait_for_the_store(admin: Administr
     volume = await admin.open("/new")
     await volume.write(0, b"w" * BLOCK_SIZE)
     await volume.discard(GiB, BLOCK_SIZE)
-    written, unrestored = read_in_batch(volume, 0), read_in_batch(volume, BLOCK_SIZE)
+    written = read_in_batch(volume, 0)
+    unrestored = read_in_batch(volume, BLOCK_SIZE)
     volume.submit()
     assert await written == b"w" * BLOCK_SIZE
     await asyncio.sleep(12)
@@ -162,7 +164,8 @@ async def test_reads_are_served_before_the_background_copy(admin: Administrator)
 
 @simulated
 async def test_csi_driver_returns_a_volume_before_its_data_is_copied(admin: Administrator) -> None:
-    service, backend = await BackupService.start(admin), BlockBackend(admin.mds, "driver")
+    service = await BackupService.start(admin)
+    backend = BlockBackend(admin.mds, "driver")
     api = BackupsService(lambda: service.manager, tls=False)
     backend.backups.rpc = SimpleNamespace(
         Get=partial(api.Get, context=None), Restore=partial(api.Restore, context=None)
@@ -218,7 +221,8 @@ async def test_damage_fails_only_its_own_range_until_the_loss_is_accepted(admin:
 async def test_damage_is_reported_at_once_and_until_it_is_repaired(admin: Administrator) -> None:
     service = await BackupService.start(admin)
     await admin.create("/v", "abcd")
-    backup, objects = await service.back_up("/v"), service.store.objects
+    backup = await service.back_up("/v")
+    objects = service.store.objects
     intact = {name: objects[name] for name in service.names("pack")}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
@@ -279,7 +283,8 @@ async def test_restore_ends_again_without_its_backup_if_its_end_is_lost_with_etc
     service, backup, task = await paused_restore(admin)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(FactRecorder, "_catch_up", lambda *_: asyncio.sleep(0))
-        writer, service.store.away = await admin.open("/new"), False
+        writer = await admin.open("/new")
+        service.store.away = False
         await service.finish(task.id)
         await writer.write(0, b"w" * BLOCK_SIZE)
         await service.delete(backup)
@@ -323,7 +328,8 @@ async def test_late_requests_of_a_deposed_instance_change_nothing(admin: Adminis
 @simulated
 async def test_one_garbled_reply_for_the_index_fails_no_read(admin: Administrator) -> None:
     service, backup, _ = await paused_restore(admin)
-    get, garbled = service.store.get, []
+    get = service.store.get
+    garbled = []
 
     async def garble_once(name: str, offset: int, length: int) -> bytes:
         data = bytes(await get(name, offset, length))
@@ -378,7 +384,8 @@ def test_volume_keeps_its_writes_if_the_whole_backup_is_lost(is_deleted: bool) -
 async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin: Administrator) -> None:
     service = await BackupService.start(admin)
     await admin.create("/v", "abcd")
-    backup, fill = await service.back_up("/v"), RestoreWriter._fill
+    backup = await service.back_up("/v")
+    fill = RestoreWriter._fill
 
     async def fill_unless_full(writer: RestoreWriter, *arguments: Any) -> None:
         await (asyncio.Event().wait() if writer.where == f"volume {stuck.volume_id}" else fill(writer, *arguments))
@@ -386,7 +393,8 @@ async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
         patch.setattr(RestoreWriter, "_fill", fill_unless_full)
-        stuck, _ = await begin(service, backup, "/stuck"), await begin(service, backup)
+        stuck = await begin(service, backup, "/stuck")
+        _ = await begin(service, backup)
         await asyncio.sleep(1)
         reads = [service.manager.fetch(stuck.id, 2 * number * PIECE_BYTES, BLOCK_SIZE) for number in range(100)]
         assert all(await asyncio.gather(*reads))
@@ -395,9 +403,12 @@ async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin:
 
 @simulated
 async def test_no_piece_is_downloaded_twice(admin: Administrator) -> None:
-    service, downloads, read = await BackupService.start(admin), [], BackupReader.read_pieces
+    service = await BackupService.start(admin)
+    downloads = []
+    read = BackupReader.read_pieces
     await admin.create("/v", "abcd")
-    backup, may_copy = await service.back_up("/v"), asyncio.Event()
+    backup = await service.back_up("/v")
+    may_copy = asyncio.Event()
 
     async def count(reader: BackupReader, page: Page, pieces: list[Piece]) -> object:
         downloads.extend(each.number for each in pieces)
@@ -421,7 +432,8 @@ async def test_no_piece_is_downloaded_twice(admin: Administrator) -> None:
 
 @simulated
 async def test_background_copy_gives_way_also_when_downloads_are_slow(admin: Administrator) -> None:
-    service, copied = await BackupService.start(admin), []
+    service = await BackupService.start(admin)
+    copied = []
     await admin.create("/v", "abcd")
     backup = await service.back_up("/v")
 
@@ -443,7 +455,8 @@ async def test_background_copy_gives_way_also_when_downloads_are_slow(admin: Adm
 async def test_restores_share_one_limit_on_the_pages_in_memory(admin: Administrator) -> None:
     service = await BackupService.start(admin)
     await admin.create("/v", "abcd")
-    backup, pages = await service.back_up("/v"), PageCache(1)
+    backup = await service.back_up("/v")
+    pages = PageCache(1)
     service.manager.context.pages = pages
     for task in [await begin(service, backup, path) for path in ("/new", "/other")]:
         await service.finish(task.id)
@@ -497,7 +510,8 @@ async def test_lazy_clone_of_a_backup_is_usable_at_once(admin: Administrator) ->
 @simulated
 async def test_claim_gets_events_for_progress_stall_and_end(admin: Administrator) -> None:
     service, _, task = await paused_restore(admin)
-    cluster_id, events = await service.manager.context.get_cluster_id(), []
+    cluster_id = await service.manager.context.get_cluster_id()
+    events = []
     claim = {"namespace": "shop", "name": "data", "uid": "1"}
     source = {"driver": "driver", "volumeHandle": str(volume_id.create(cluster_id, "default", task.volume_id))}
 
@@ -561,7 +575,8 @@ def test_checkpoints_keep_the_unrestored_blocks() -> None:
 @simulated
 async def test_token_of_a_node_cannot_fill_blocks(admin: Administrator) -> None:
     _, _, task = await paused_restore(admin)
-    volume, writer = await admin.open("/new"), RestoreWriter(admin.connection, task.volume_id, 10)
+    volume = await admin.open("/new")
+    writer = RestoreWriter(admin.connection, task.volume_id, 10)
     assert all(await writer.list_unrestored(0))
     writer.token = volume._session.token
     with pytest.raises(PermissionDenied):
@@ -570,7 +585,9 @@ async def test_token_of_a_node_cannot_fill_blocks(admin: Administrator) -> None:
 
 async def use_during_crashes(seed: int, admin: Administrator) -> None:
     """Write, discard and read at random while machines crash, the volume moves and the store fails."""
-    rng, world, machine = random.Random(seed), admin.world, ServiceMachine(admin)
+    rng = random.Random(seed)
+    world = admin.world
+    machine = ServiceMachine(admin)
     machine.process.start()
     places = [start + step * BLOCK_SIZE for start in (*OFFSETS[2:], 0, 40 * CHUNK_SIZE) for step in (0, 1, 64, 65, 200)]
     model = {place: bytes([1 + number]) * BLOCK_SIZE for number, place in enumerate(places)}
@@ -582,7 +599,8 @@ async def use_during_crashes(seed: int, admin: Administrator) -> None:
 
     async def back_up_and_restore(service: BackupService) -> None:
         await begin(service, await service.back_up("/v"))
-        machine.store.flaky, machine.store.away = 0.3, True
+        machine.store.flaky = 0.3
+        machine.store.away = True
 
     machine.orders.append(back_up_and_restore)
     await admin.until("the volume exists", lambda: machine.results)
@@ -605,7 +623,8 @@ async def use_during_crashes(seed: int, admin: Administrator) -> None:
         if victim == "service":
             admin.crash(machine.process)
         elif victim == "node":
-            old, volume = volume, await move_to(number)
+            old = volume
+            volume = await move_to(number)
             with suppress(CurveError):
                 await old.close(grace=0)
         else:

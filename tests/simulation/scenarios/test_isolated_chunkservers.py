@@ -12,7 +12,8 @@ from tests.simulation.cluster.scripted import scripted
 
 def test_crash_looping_chunkserver_is_replaced_although_it_keeps_registering(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(4) as script:
-        world, lost = script.world, min(script.members())
+        world = script.world
+        lost = min(script.members())
         machine = script.machine(lost)
         monkeypatch.setattr(ReplicaDaemon, "replay", lambda *_: asyncio.Event().wait())
         for _ in range(5):

@@ -98,7 +98,8 @@ class LocalAdministrator(Administrator):
 
 def run(scenario: Callable[[Any], Awaitable[None]], *, encrypted: bool = False) -> None:
     world = World(5)
-    world.storm, world.min_external_bytes = False, 16 * KiB
+    world.storm = False
+    world.min_external_bytes = 16 * KiB
     if encrypted:
         world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
@@ -161,7 +162,8 @@ def test_lost_node_delays_neither_fencing_nor_removal_nor_key_rotation_of_replic
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.create("/purged", "a...", POOL)
         await admin.create("/other", "a...")
-        devices, volumes = [], []
+        devices = []
+        volumes = []
         for path in ("/local", "/other"):
             request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=path), node="node")
             volumes.append((await admin.call(admin.mds.namespace.AttachVolume, request)).volume.id)
@@ -192,7 +194,8 @@ def test_lost_node_delays_neither_fencing_nor_removal_nor_key_rotation_of_replic
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_restore_of_the_metadata_continues_when_the_lost_pool_is_abandoned(is_replaced: bool) -> None:
     async def scenario(admin: LocalAdministrator) -> None:
-        backup, name = admin.back_up_metadata(), "deleted-2@node" if is_replaced else POOL
+        backup = admin.back_up_metadata()
+        name = "deleted-2@node" if is_replaced else POOL
         await admin.lose_node()
         if is_replaced:
             await admin.abandon()
@@ -235,7 +238,9 @@ def test_hung_disk_broken_link_wrong_clock_and_full_disk_stay_local(monkeypatch:
     monkeypatch.setattr(sender, "LOCAL_HUNG_WRITE_SECONDS", 3.0)
 
     async def scenario(admin: LocalAdministrator) -> None:
-        process, network, device = admin.machine.process, admin.world.network, await admin.open("/local")
+        process = admin.machine.process
+        network = admin.world.network
+        device = await admin.open("/local")
         others = [each.name for each in (*admin.world.daemons(), admin.process)]
         links = {link for other in others for link in ((other, process.name), (process.name, other))}
         faults: dict[str, Callable[[bool], None]] = {
@@ -303,7 +308,8 @@ def test_damaged_replica_is_not_replaced_by_an_empty_one(damage: str) -> None:
 def test_iops_limit_applies() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.call(admin.mds.namespace.UpdateVolume, pb.UpdateVolumeRequest(volume=LOCAL, throttle={"iops": 10}))
-        device, began = await admin.open("/local"), admin.world.scheduler.time
+        device = await admin.open("/local")
+        began = admin.world.scheduler.time
         for _ in range(40):
             await device.read(0, BLOCK_SIZE)
         assert admin.world.scheduler.time - began > 2.5
@@ -314,7 +320,8 @@ def test_iops_limit_applies() -> None:
 @pytest.mark.slow
 def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each round has a write that bypasses the WAL, its partial overwrite, a discard and a checkpoint."""
-    external, place = [], ExternalPayloads.place
+    external = []
+    place = ExternalPayloads.place
 
     def record_placement(*arguments: Any) -> Any:
         if write := place(*arguments):
@@ -324,8 +331,11 @@ def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes(monkeypatc
     monkeypatch.setattr(ExternalPayloads, "place", record_placement)
 
     async def scenario(admin: LocalAdministrator) -> None:
-        machine, device, stored = admin.machine, await admin.open("/local"), dict[int, bytes]()
-        check, left = machine.disk.check, 0
+        machine = admin.machine
+        device = await admin.open("/local")
+        stored = dict[int, bytes]()
+        check = machine.disk.check
+        left = 0
 
         def lose_power() -> None:
             admin.world.fell(machine.process, power=True)
@@ -346,8 +356,10 @@ def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes(monkeypatc
 
         machine.disk.check = count_operation
         for step in itertools.count(1):
-            left, chunk = step, (2 + step % 3) * CHUNK_SIZE
-            large, placed = chunk + 64 * KiB, len(external)
+            left = step
+            chunk = (2 + step % 3) * CHUNK_SIZE
+            large = chunk + 64 * KiB
+            placed = len(external)
             await write(0, BLOCK_SIZE)
             await write(large, 32 * KiB)
             assert left <= 0 or len(external) > placed, f"step {step}: the large write went to the WAL"
@@ -357,7 +369,8 @@ def test_power_loss_at_every_disk_operation_keeps_acknowledged_writes(monkeypatc
             stored.update({offset: bytes(BLOCK_SIZE) for offset in stored if 0 <= offset - following < CHUNK_SIZE})
             # Only a checkpoint lets the next large write into the discarded chunk.
             await admin.checkpoint()
-            has_crashed, left = left <= 0, 0
+            has_crashed = left <= 0
+            left = 0
             assert has_crashed or step > 1, "the disk operations are not being counted"
             if not has_crashed:
                 admin.world.kill(machine.process, power=True)
@@ -411,7 +424,8 @@ def test_drain_moves_no_data_to_the_empty_mount_point_of_another_disk() -> None:
 @pytest.mark.slow
 def test_volume_without_data_on_the_lost_disk_can_be_saved_before_the_pool_is_abandoned() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
-        service, second = await BackupService.start(admin), admin.add_local_disk()
+        service = await BackupService.start(admin)
+        second = admin.add_local_disk()
         await admin.until("the pool has grown", lambda: admin.tables.pool_named(POOL).copysets == 8)
         await asyncio.sleep(5)
         admin.world.kill(second.process, power=True)
@@ -445,10 +459,12 @@ def test_pool_can_be_abandoned_if_the_target_of_a_move_is_lost_in_joint_consensu
 @pytest.mark.slow
 def test_drain_to_a_disk_that_fills_up_loses_nothing() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
-        device, first = await admin.open("/local"), admin.machine.host.member_id
+        device = await admin.open("/local")
+        first = admin.machine.host.member_id
         offsets = range(2 * CHUNK_SIZE, 30 * CHUNK_SIZE, CHUNK_SIZE)
         await admin.drain(first)
-        admin.world.pool_files, admin.world.spare_files = 10, (0,)
+        admin.world.pool_files = 10
+        admin.world.spare_files = (0,)
         target = admin.add_local_disk()
         while not admin.world.term().context.operations.by_target.get(first + 1):
             await asyncio.sleep(0.01)
@@ -490,7 +506,9 @@ def test_restore_keeps_the_new_volumes_of_a_disk_that_returned_after_its_abandon
 @pytest.mark.slow
 def test_drains_with_power_losses_keep_acknowledged_writes() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
-        device, stored, rng = await admin.open("/local"), dict[int, bytes](), admin.world.rng
+        device = await admin.open("/local")
+        stored = dict[int, bytes]()
+        rng = admin.world.rng
 
         async def write(is_done: asyncio.Event) -> None:
             while not is_done.is_set():
@@ -500,9 +518,12 @@ def test_drains_with_power_losses_keep_acknowledged_writes() -> None:
                 await asyncio.sleep(0.1)
 
         async def move(source: StorageMachine) -> StorageMachine:
-            number, seen, is_done = source.host.member_id, set(), asyncio.Event()
+            number = source.host.member_id
+            seen = set()
+            is_done = asyncio.Event()
             await admin.drain(number)
-            target, writer = admin.add_local_disk(), asyncio.ensure_future(write(is_done))
+            target = admin.add_local_disk()
+            writer = asyncio.ensure_future(write(is_done))
             while admin.tables.copysets_of.get(number):
                 await asyncio.sleep(0.002)
                 if source.serving and (new := {(s.group, s.membership) for s in source.host.statuses()} - seen):
@@ -529,7 +550,8 @@ def test_drains_with_power_losses_keep_acknowledged_writes() -> None:
 @pytest.mark.parametrize("later_writes", [0, 150], ids=["from_log", "from_snapshot"])
 def test_bad_block_does_not_stop_a_drain(later_writes: int) -> None:
     async def scenario(admin: LocalAdministrator) -> None:
-        first, device = admin.machine.host.member_id, await admin.open("/local")
+        first = admin.machine.host.member_id
+        device = await admin.open("/local")
         await device.write(3 * CHUNK_SIZE, b"z" * 32 * KiB)
         for _ in range(later_writes):
             await device.write(3 * CHUNK_SIZE + 64 * KiB, bytes(32 * KiB))

@@ -165,7 +165,8 @@ class Workload:
             self._copy()
 
     def _act(self) -> None:
-        rng, model = self.rng, self.model
+        rng = self.rng
+        model = self.model
         if len(model.groups) < 3:
             group = next(number for number in (11, 12, 13) if number not in model.groups)
             self.log.create_group(group, MEMBERS)
@@ -183,10 +184,8 @@ class Workload:
             # Like the Raft host, make the removal durable before the group can be created again.
             self._commit()
         elif action < 0.08:
-            index, membership = (
-                last + rng.randrange(1, 50),
-                Membership(voters=(1, 2, 4), epoch=configs[-1][1].epoch + 1),
-            )
+            index = last + rng.randrange(1, 50)
+            membership = Membership(voters=(1, 2, 4), epoch=configs[-1][1].epoch + 1)
             self.log.begin_restore(log, index, term, membership, None)
             model.note()
             self._commit()
@@ -203,12 +202,14 @@ class Workload:
             self._save(group)
 
     def _save(self, group: int) -> None:
-        rng, model = self.rng, self.model
+        rng = self.rng
+        model = self.model
         log = self.log.groups[group]
         term, vote, last, entries, configs = model.groups[group]
         hard = None
         if rng.random() < 0.3:
-            term, vote = term + 1, rng.randrange(4)
+            term = term + 1
+            vote = rng.randrange(4)
             hard = HardState(term, vote)
             model.groups[group] = (term, vote, last, entries, configs)
             model.note()
@@ -221,10 +222,12 @@ class Workload:
             model.note()
         new: list[LogEntry] = []
         for index in range(first, first + rng.randrange(1, 6)):
-            kind, header = COMMAND, rng.randbytes(rng.randrange(1, 60))
+            kind = COMMAND
+            header = rng.randbytes(rng.randrange(1, 60))
             if rng.random() < 0.05:
                 membership = Membership(voters=(1, 2, 3), epoch=configs[-1][1].epoch + 1)
-                kind, header = CONFIG, pack_membership(membership)
+                kind = CONFIG
+                header = pack_membership(membership)
                 configs = [*configs, (index, membership)]
             new.append(LogEntry(index, max(term, 1), kind, header, rng.randbytes(rng.choice((0, 8, 700, 4096)))))
             entries = {**entries, index: (max(term, 1), header)}
@@ -316,7 +319,8 @@ def sweep(seed: int, batches: int) -> int:
             twins = {}
             for name, file in files.items():
                 twin = twins[name] = copy.copy(file)
-                twin.durable, twin.view = bytearray(file.durable), bytearray(file.view)
+                twin.durable = bytearray(file.durable)
+                twin.view = bytearray(file.view)
                 twin.unsynced = list(file.unsynced)
                 fate(twin, rng)
             where = f"seed {seed}, operation {number}, {fate.__name__}"

@@ -77,7 +77,8 @@ def test_standby_takes_over_in_time_and_never_overlaps_the_former_leader(
 def slow_down(world: World, machine: MdsMachine) -> None:
     """Make a machine's monotonic clock lose 3% from now on."""
     process = machine.process
-    now, process.rate = process.monotonic(), 0.97
+    now = process.monotonic()
+    process.rate = 0.97
     process.offset = now - world.scheduler.time * process.rate
 
 

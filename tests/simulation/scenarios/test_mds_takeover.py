@@ -15,7 +15,8 @@ from tests.simulation.runtime.patches import simulated
 def test_only_a_lasting_error_keeps_a_standby_unready(
     monkeypatch: pytest.MonkeyPatch, error: type[CurveError], ready: int
 ) -> None:
-    start, failures = LeaderTerm.start, [error("injected")]
+    start = LeaderTerm.start
+    failures = [error("injected")]
 
     async def fail_once(term: LeaderTerm) -> int:
         if failures:

@@ -31,7 +31,8 @@ pytestmark = pytest.mark.timeout(600)
 @contextmanager
 def unreachable(*keys: tuple[int, int]) -> Iterator[None]:
     """Hide copysets from the MDS."""
-    call, is_available = CopysetCaller.call, ClusterMonitor.is_available
+    call = CopysetCaller.call
+    is_available = ClusterMonitor.is_available
 
     async def refuse(caller: CopysetCaller, key: Any, *more: Any) -> bytes:
         if key in keys:
@@ -103,7 +104,8 @@ def test_copyset_that_returns_after_its_data_was_given_up_changes_nothing(lost: 
     async def scenario(admin: Administrator) -> None:
         before = admin.back_up_metadata()
         await admin.create("/v", "aaa.")
-        after, is_second = admin.back_up_metadata(), copyset_of_second_chunk(admin) == (1, lost)
+        after = admin.back_up_metadata()
+        is_second = copyset_of_second_chunk(admin) == (1, lost)
         with unreachable((1, lost)):
             await give_up(admin, before)
         for contents in ("aa.." if is_second else "..a.", "bbb."):
@@ -134,7 +136,8 @@ def test_latest_writes_survive_when_two_copysets_are_given_up_in_turn_and_return
 @pytest.mark.parametrize("whole_segment", [False, True])
 def test_latest_writes_survive_although_only_a_skipped_copyset_knew_the_highest_serial(whole_segment: bool) -> None:
     async def scenario(admin: Administrator) -> None:
-        backup, etcd = admin.back_up_metadata(), admin.world.etcd.backup()
+        backup = admin.back_up_metadata()
+        etcd = admin.world.etcd.backup()
         await admin.create("/v", "...." if whole_segment else "aaa.")
         for _ in range(3):
             await admin.restore_metadata({})
@@ -298,14 +301,20 @@ class RandomOperations:
     """Changes volumes at random. `contents` is what each volume and snapshot must contain."""
 
     def __init__(self, admin: Administrator, rng: random.Random) -> None:
-        self.admin, self.rng = admin, rng
+        self.admin = admin
+        self.rng = rng
         self.contents: dict[str, str] = {}
 
     async def change(self, number: int) -> None:
         """Make a change. `contents` is updated first, because the caller may interrupt the change."""
-        admin, rng, contents, ref = self.admin, self.rng, self.contents, mds_pb2.VolumeRef
-        namespace, new = admin.mds.namespace, f"/v{number}"
-        volumes, snapshots = sorted(n for n in contents if "@" not in n), sorted(n for n in contents if "@" in n)
+        admin = self.admin
+        rng = self.rng
+        contents = self.contents
+        ref = mds_pb2.VolumeRef
+        namespace = admin.mds.namespace
+        new = f"/v{number}"
+        volumes = sorted(n for n in contents if "@" not in n)
+        snapshots = sorted(n for n in contents if "@" in n)
         kinds = ["create", "snapshot", "snapshot", "clone", "flatten", "rename", "trash", "purge", "extend"]
         kind = rng.choice(kinds + ["rollback", "rollback", "delete"] * bool(snapshots)) if volumes else "create"
         path = rng.choice(volumes or [""])
@@ -347,7 +356,8 @@ class RandomOperations:
         """Write to a volume, and sometimes discard the last of its blocks."""
         if not (volumes := sorted(name for name in self.contents if "@" not in name)):
             return
-        path, blocks = self.rng.choice(volumes), "".join(self.rng.choice(f".{character}") for _ in range(4))
+        path = self.rng.choice(volumes)
+        blocks = "".join(self.rng.choice(f".{character}") for _ in range(4))
         await self.admin.write(path, blocks)
         contents = "".join(old if new == "." else new for old, new in zip(self.contents[path], blocks, strict=True))
         if self.rng.random() < 0.3:
@@ -361,15 +371,18 @@ class RandomOperations:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_any_backup_gives_the_same_volumes_after_random_operations(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    steps, rng = Steps(monkeypatch), random.Random(seed)
+    steps = Steps(monkeypatch)
+    rng = random.Random(seed)
     steps.action = lambda: asyncio.sleep(10_000)
 
     async def scenario(admin: Administrator) -> None:
-        operations, backups = RandomOperations(admin, rng), [admin.back_up_metadata()]
+        operations = RandomOperations(admin, rng)
+        backups = [admin.back_up_metadata()]
         for number in range(30):
             before = dict(operations.contents)
             steps.left = rng.randrange(14) if rng.random() < 0.35 else -1
-            is_armed, running = steps.left >= 0, asyncio.ensure_future(operations.change(number))
+            is_armed = steps.left >= 0
+            running = asyncio.ensure_future(operations.change(number))
             await asyncio.wait([running], timeout=1 if is_armed else None)
             is_acknowledged = not running.cancel()
             if is_acknowledged:

@@ -18,7 +18,8 @@ from tests.simulation.cluster.world import StorageMachine
 
 
 async def life_of_a_volume(cluster: Cluster) -> None:
-    namespace, volume = cluster.mds.namespace, pb.VolumeRef(path="/new")
+    namespace = cluster.mds.namespace
+    volume = pb.VolumeRef(path="/new")
     await retry_until_ready(lambda: namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5))
     await namespace.ExtendVolume(pb.ExtendVolumeRequest(volume=volume, size=2 * GiB), timeout=5)
     for node, offset in (("a", 0), ("b", GiB)):
@@ -80,7 +81,8 @@ def test_new_segments_are_writable_while_a_failed_disk_has_no_replacement(
 
 def test_the_first_copyset_that_is_rebuilt_does_not_get_all_new_chunks() -> None:
     with scripted(3, copysets=6) as script:
-        world, term = script.world, script.world.term()
+        world = script.world
+        term = script.world.term()
         dies(script, 1)
         assert script.goes_on(), "until it counts as lost"
         world.chunkservers.append(StorageMachine(world, 4))

@@ -81,7 +81,8 @@ def test_the_volume_stays_when_both_servers_are_cut_off() -> None:
 
 
 async def grows_while_the_pool_has_space(scenario: Scenario) -> None:
-    mds, attachment = scenario.cluster.mds, scenario.attachment()
+    mds = scenario.cluster.mds
+    attachment = scenario.attachment()
 
     async def sizes() -> tuple[int, int]:
         """Continue to write for a while, and return the store's capacity and limit in GiB."""
@@ -111,7 +112,8 @@ def test_volume_grows_online_up_to_its_limit_while_the_pool_has_space() -> None:
 
 
 async def limit_after_takeover(scenario: Scenario) -> None:
-    world, active = scenario.world, scenario.pair.machines[scenario.attachment()[0]]
+    world = scenario.world
+    active = scenario.pair.machines[scenario.attachment()[0]]
     world.scheduler.later(0, lambda: world.kill(active, power=True, silent=60))
     await asyncio.sleep(0.1)
     space = await retry(scenario.store.space)
@@ -169,14 +171,17 @@ def test_servers_wait_for_a_damaged_index_to_be_rebuilt() -> None:
 
 async def random_faults(scenario: Scenario) -> None:
     """Put, get and delete from six clients while object servers, chunkservers and the MDS fail at random."""
-    world, live = scenario.world, scenario.objects
-    rng, end = random.Random(world.rng.getrandbits(64)), world.scheduler.time + 30
+    world = scenario.world
+    live = scenario.objects
+    rng = random.Random(world.rng.getrandbits(64))
+    end = world.scheduler.time + 30
 
     async def client(store: ObjectServerClient) -> None:
         while world.scheduler.time < end:
             kind = rng.random()
             if kind < 0.5 or not live:
-                name, data = f"{1:016x}/{rng.getrandbits(64):x}", rng.randbytes(rng.choice([10, 4096, 9000, 30000]))
+                name = f"{1:016x}/{rng.getrandbits(64):x}"
+                data = rng.randbytes(rng.choice([10, 4096, 9000, 30000]))
                 await retry(partial(store.put, name, data))
                 live[name] = data
             elif kind < 0.8:
@@ -195,7 +200,8 @@ async def random_faults(scenario: Scenario) -> None:
         if world.scheduler.time >= end:
             return
         process = rng.choice([scenario.pair.holder()] * 5 + world.daemons())
-        kind, seconds = rng.choice(["kill", "kill", "pause", "cut"]), rng.choice([0.5, 3, 16])
+        kind = rng.choice(["kill", "kill", "pause", "cut"])
+        seconds = rng.choice([0.5, 3, 16])
         world.note("fault", f"{kind} {process.name} for {seconds} s")
         if kind == "kill":
             world.kill(process, power=True, silent=rng.choice([0, 0, 5]))
@@ -234,7 +240,8 @@ async def crashes_after_puts(scenario: Scenario) -> None:
     """Cut the active server's power immediately after it has acknowledged a put, three times."""
     world = scenario.world
     for number in range(3):
-        name, process = f"{1:016x}/crash{number}", scenario.pair.holder()
+        name = f"{1:016x}/crash{number}"
+        process = scenario.pair.holder()
         await retry(partial(scenario.store.put, name, b"data"))
         scenario.objects[name] = b"data"
         world.scheduler.later(0, partial(world.kill, process, power=True))

@@ -162,7 +162,8 @@ class Run:
 
     async def _check(self, backup: pb.Backup) -> bool:
         """Restore a backup, and return whether that has succeeded."""
-        path, is_honest = f"{self.restore_directory}/restored-{self.rng.getrandbits(32)}", not self.bucket.lies
+        path = f"{self.restore_directory}/restored-{self.rng.getrandbits(32)}"
+        is_honest = not self.bucket.lies
         try:
             started = await self.service.manager.restore(backup.id, TargetVolume(path=path))
         except CurveError:
@@ -197,13 +198,15 @@ class Run:
     async def use_instant(self) -> None:
         """Start an instant restore if there is none. Write to its volume, let it copy for a moment, and read."""
         if self.instant is None and (backups := await self._complete()):
-            backup, path = self.rng.choice(backups), f"/instant-{self.rng.getrandbits(32)}"
+            backup = self.rng.choice(backups)
+            path = f"/instant-{self.rng.getrandbits(32)}"
             with suppress(CurveError):
                 task = await self.service.manager.restore(backup.id, TargetVolume(path=path), instant=True)
                 self.instant = Instant(path, task.id, f"index/{backup.id}", self.expected[backup.name])
         if self.instant is None:
             return
-        contents, number = self.instant.contents, self.rng.randrange(len(OFFSETS))
+        contents = self.instant.contents
+        number = self.rng.randrange(len(OFFSETS))
         letter = next(self._letters)
         await self.admin.write(self.instant.path, ("." * number + letter).ljust(len(OFFSETS), "."))
         self.instant = self.instant._replace(contents=contents[:number] + letter + contents[number + 1 :])
@@ -262,7 +265,8 @@ class Run:
             await self._check(self.rng.choice(backups))
 
     async def tamper(self) -> None:
-        objects, rng = self.bucket.objects, self.rng
+        objects = self.bucket.objects
+        rng = self.rng
         if not (names := sorted(name for name, data in objects.items() if data)):
             return
         name = rng.choice(self.bucket.names("/pack-") or names) if rng.random() < 0.5 else rng.choice(names)

@@ -26,7 +26,8 @@ class RandomHistory:
     """Performs random steps. `contents` is what each volume and snapshot must contain; `ANYTHING` is a wildcard."""
 
     def __init__(self, admin: Administrator, rng: random.Random) -> None:
-        self.admin, self.rng = admin, rng
+        self.admin = admin
+        self.rng = rng
         self.contents: dict[str, str] = {}
         self.backups = [admin.back_up_metadata()]
         self.first_etcd = admin.world.etcd.backup()
@@ -37,12 +38,16 @@ class RandomHistory:
 
     async def change(self) -> None:
         """Create, write, snapshot, clone or roll back a volume, and back up the metadata."""
-        admin, rng, contents = self.admin, self.rng, self.contents
+        admin = self.admin
+        rng = self.rng
+        contents = self.contents
         self.steps += 1
-        snapshots, new = [name for name in contents if "@" in name], f"/v{self.steps}"
+        snapshots = [name for name in contents if "@" in name]
+        new = f"/v{self.steps}"
         kinds = ["write"] * 4 + ["create", "snapshot"] + ["clone", "rollback"] * bool(snapshots)
         kind = rng.choice(kinds) if contents else "create"
-        path, snapshot = rng.choice(self.volumes() or [""]), rng.choice(snapshots or [""])
+        path = rng.choice(self.volumes() or [""])
+        snapshot = rng.choice(snapshots or [""])
         print(self.steps, kind, path, snapshot)
         if kind == "create":
             await admin.create(new, "....")
@@ -95,7 +100,8 @@ class RandomHistory:
 
     def without_blocks_in(self, lost: tuple[int, int], name: str, *, whole_segments: bool = False) -> str:
         """Return the contents of a volume or snapshot, with `ANYTHING` for the blocks that a copyset may hold."""
-        tables, blocks = self.admin.tables, list(self.contents[name])
+        tables = self.admin.tables
+        blocks = list(self.contents[name])
         path, is_snapshot, _ = name.partition("@")
         volume = next(each.id for each in tables.entries.values() if tables.path(each) == path)
         for segment in chain(tables.segments_of(volume).values(), tables.held_segments(volume) if is_snapshot else ()):
@@ -108,8 +114,10 @@ class RandomHistory:
 
     async def skip_copyset(self) -> None:
         """Restore without a copyset, perhaps give up its data and go on without it, and then let it return."""
-        admin, rng = self.admin, self.rng
-        lost, ending = rng.choice(sorted(admin.tables.copysets)), rng.choice(["return", "interrupt", *["accept"] * 3])
+        admin = self.admin
+        rng = self.rng
+        lost = rng.choice(sorted(admin.tables.copysets))
+        ending = rng.choice(["return", "interrupt", *["accept"] * 3])
         print("skip", lost, ending)
         # Both homes get the newest facts, so that none are lost with one copyset.
         for path in self.volumes():
@@ -138,7 +146,8 @@ class RandomHistory:
             await self.restore()
 
     async def accept(self, *, interrupt: bool) -> None:
-        admin, request = self.admin, metadata_pb2.AcceptRequest()
+        admin = self.admin
+        request = metadata_pb2.AcceptRequest()
         if not interrupt:
             await admin.call(admin.mds.metadata.Accept, request)
             return

@@ -34,7 +34,8 @@ def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
 
 def test_rebuild_picks_another_target_when_its_target_dies() -> None:
     with scripted(5) as script:
-        world, lost = script.world, min(script.members())
+        world = script.world
+        lost = min(script.members())
         world.kill(script.machine(lost).process, power=True)
 
         def learners() -> list[int]:
@@ -49,7 +50,8 @@ def test_rebuild_picks_another_target_when_its_target_dies() -> None:
 
 def test_snapshot_transfers_to_a_dead_member_do_not_delay_its_replacement() -> None:
     with scripted(3, copysets=16) as script:
-        world, lost = script.world, min(script.members())
+        world = script.world
+        lost = min(script.members())
         world.kill(script.machine(lost).process, power=True)
         assert script.goes_on(60), "until the log lacks what it needs"
         world.chunkservers.append(StorageMachine(world, 4))
@@ -97,7 +99,8 @@ def test_rebuild_does_not_keep_choosing_a_target_that_the_leader_cannot_reach() 
 
 def add_disk(script: Script, files: int) -> StorageMachine:
     world = script.world
-    world.pool_files, world.spare_files = files, (0,)
+    world.pool_files = files
+    world.spare_files = (0,)
     machine = StorageMachine(world, len(world.chunkservers) + 1)
     world.chunkservers.append(machine)
     machine.process.start()
@@ -171,7 +174,8 @@ def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypat
 def test_lost_member_without_a_rebuild_target_does_not_block_other_rebuilds() -> None:
     with scripted(5, replicas=5) as script:
         first, second, *_ = script.world.term().context.tables.copysets[1, 1].members
-        gone, replaced = script.machine(first), script.machine(second)
+        gone = script.machine(first)
+        replaced = script.machine(second)
         for machine in (gone, replaced):
             script.world.kill(machine.process, power=True)
         assert script.goes_on(), "until both count as lost"
@@ -204,7 +208,8 @@ def test_rebuild_waits_for_a_busy_disk_that_has_enough_space() -> None:
 def test_snapshot_transfers_still_back_off_after_hours_of_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(4) as script:
         leader, _ = lose_a_follower(script)
-        sender, attempts = leader.host._sender, []
+        sender = leader.host._sender
+        attempts = []
 
         async def failing(group: Group, node: int) -> int:
             backoff = sender._backoffs[group.id, node] = Backoff(0.2, 5.0)
@@ -249,7 +254,8 @@ def test_leader_reports_the_size_of_its_copyset() -> None:
 
 def test_repeatedly_failing_rebuilds_do_not_starve_other_rebuilds() -> None:
     with scripted(3, copysets=8) as script:
-        world, core = script.world, script.world.term().context
+        world = script.world
+        core = script.world.term().context
         impatient(script)
         core.operations.change_timeout = 1800.0
         leader, lost = lose_a_follower(script)

@@ -144,7 +144,8 @@ def test_planned_move_loses_nothing_and_deletion_leaves_only_the_volumes() -> No
         b.promote()
         assert b.read() == SECOND
 
-        namespace, data = a.admin.mds.namespace, VolumeRef(path="/data")
+        namespace = a.admin.mds.namespace
+        data = VolumeRef(path="/data")
         for misuse in (
             lambda: attach(a, "data", force=True),
             lambda: attach(a, "data", sharing=mds_pb2.SHARING_AUTOMATIC),
@@ -191,7 +192,8 @@ def test_failback_sends_only_changes_and_keeps_the_abandoned_writes() -> None:
         device = a.do(a.admin.open("/data"))
         a.do(device.write(GiB, b"y" * BLOCK_SIZE))
 
-        before, stored = b.store.uploaded_bytes, list[bytes]()
+        before = b.store.uploaded_bytes
+        stored = list[bytes]()
         b.store.on_delete = lambda name: stored.append(b.store.objects[name])
         a.demote(force=True)
         with pytest.raises(Fenced):
@@ -210,7 +212,8 @@ def test_failback_sends_only_changes_and_keeps_the_abandoned_writes() -> None:
 @slow
 def test_force_that_stays_in_a_request_works_only_once() -> None:
     with replicating() as (a, b):
-        take_over, give_up = b.status().force_token, a.status().force_token
+        take_over = b.status().force_token
+        give_up = a.status().force_token
         b.apply(pb.ROLE_PRIMARY, force=take_over)
         a.wait_for(pb.PHASE_SUPERSEDED)
         a.apply(pb.ROLE_STANDBY, force=give_up)
@@ -243,7 +246,8 @@ def test_half_applied_point_is_never_exposed(ending: str) -> None:
     with replicating() as (a, b):
         apply_half(a, b)
         a.stop()
-        paths, began = {key: b.path(key) for key in FIRST}, b.now
+        paths = {key: b.path(key) for key in FIRST}
+        began = b.now
         if ending == "finish":
             heal(b)
         elif ending == "hang":
@@ -284,13 +288,15 @@ def test_incomplete_first_copy_cannot_be_promoted_and_is_deleted() -> None:
 def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "BATCH_BYTES", 64 * KiB)
     with replicating() as (a, b):
-        namespace, labels = a.admin.mds.namespace, {"sectorSize": "512", "csi.claim": "other/tenant"}
+        namespace = a.admin.mds.namespace
+        labels = {"sectorSize": "512", "csi.claim": "other/tenant"}
         b.apply(standby=pb.StandbySpec(directory="/copies", owner="me", labels={"site": "b"}))
         a.call(namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/new", size=2 * GiB, labels=labels))
         a.apply(0, "data", "log", "new")
         a.call(namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=VolumeRef(path="/data"), size=3 * GiB))
         a.do(a.admin.snapshot("/data@mine"))
-        device, large = a.do(a.admin.open("/data")), random.randbytes(64 * KiB)
+        device = a.do(a.admin.open("/data"))
+        large = random.randbytes(64 * KiB)
         a.do(device.write(2 * GiB, large))
         a.do(device.discard(BLOCK_SIZE, 2 * CHUNK_SIZE))
         a.do(device.close())
@@ -368,7 +374,10 @@ def test_default_interval_keeps_the_age_and_the_requests_low_whatever_the_clock(
     with replicating(interval=60) as (a, b):
         a.service.process.wall_offset += clock_error
         a.sleep(70)
-        before, began, taken, oldest = a.store.requests + b.store.requests, a.now, dict[str, float](), 0.0
+        before = a.store.requests + b.store.requests
+        began = a.now
+        taken = dict[str, float]()
+        oldest = 0.0
         while a.now - began < 180:
             for name in a.snapshots():
                 taken.setdefault(name.partition("@")[2], a.now)
@@ -387,7 +396,8 @@ def test_points_are_taken_early_by_the_time_that_their_delivery_takes() -> None:
     with replicating(interval=30) as (a, b):
         # A point has three objects, so its delivery takes 9 seconds and a poll.
         b.store.on_get = lambda name: asyncio.sleep(3 if name.startswith("data-") else 0)
-        began, ages = a.now, list[float]()
+        began = a.now
+        ages = list[float]()
         while a.now - began < 120:
             a.write(data="xxx.")
             a.sleep(1)
@@ -403,7 +413,10 @@ def test_points_are_taken_early_by_the_time_that_their_delivery_takes() -> None:
 @contextmanager
 def stopping_at_step(site: Site, step: int, stop: Callable[[], None]) -> Iterator[list[bool]]:
     """Call `stop` as the service is about to make its request number `step` that changes something."""
-    steps, stopped, call, process = itertools.count(), list[bool](), site.world.rpc.call, site.service.process
+    steps = itertools.count()
+    stopped = list[bool]()
+    call = site.world.rpc.call
+    process = site.service.process
 
     def count(*_: object) -> None:
         if RUNNING.process is process and next(steps) == step:
@@ -415,9 +428,11 @@ def stopping_at_step(site: Site, step: int, stop: Callable[[], None]) -> Iterato
             count()
         return call(loop, address, method, *arguments)
 
-    site.world.rpc.call, site.store.on_upload = counting, count
+    site.world.rpc.call = counting
+    site.store.on_upload = count
     yield stopped
-    site.world.rpc.call, site.store.on_upload = call, lambda process: None
+    site.world.rpc.call = call
+    site.store.on_upload = lambda process: None
 
 
 def crash(site: Site) -> None:
@@ -767,13 +782,15 @@ def test_point_that_completes_during_a_forced_promotion_is_not_lost() -> None:
 
     def hang_at_snapshot(loop: Any, address: str, method: str, *arguments: Any) -> Any:
         if method.endswith("Snapshots/Create"):
-            b.store.away, b.world.rpc.call = True, call
+            b.store.away = True
+            b.world.rpc.call = call
             disk.hang(True)
             b.world.scheduler.later(0.7, lambda: disk.hang(False))
         return call(loop, address, method, *arguments)
 
     with replicating(interval=3600) as (a, b):
-        call, disk = b.world.rpc.call, b.world.chunkservers[0].process
+        call = b.world.rpc.call
+        disk = b.world.chunkservers[0].process
         b.world.rpc.call = hang_at_snapshot
         a.write(**SECOND)
         a.apply(pb.ROLE_STANDBY)
@@ -866,7 +883,8 @@ def test_standby_that_fills_while_it_reverts_fails_over_in_time(monkeypatch: pyt
 def test_last_point_cannot_be_deleted_during_a_transfer() -> None:
     with replicating(interval=3600) as (a, b):
         apply_half(a, b)
-        name, refusals = b.status().last_point.snapshot, []
+        name = b.status().last_point.snapshot
+        refusals = []
         one = snapshots_pb2.SnapshotRef(volume=VolumeRef(path=b.path("log")), name=name)
         for request in (snapshots_pb2.DeleteRequest(snapshot=one), snapshots_pb2.DeleteRequest(group=name)):
             try:
@@ -887,7 +905,8 @@ def test_offer_that_fills_the_store_is_received_and_acknowledged() -> None:
         b.stop()
         write_at_once(a, SECOND)
         a.sleep(4)
-        put, b.store.put = b.store.put, put_within_quota
+        put = b.store.put
+        b.store.put = put_within_quota
         b.start()
         a.until(lambda: a.read_point() == SECOND, 25, 2)
         assert b.read_point() == SECOND
@@ -897,7 +916,8 @@ def test_offer_that_fills_the_store_is_received_and_acknowledged() -> None:
 @pytest.mark.parametrize("field", ["term", "points"])
 def test_forged_counter_does_no_lasting_harm(field: str) -> None:
     with replicating() as (a, b):
-        path, highest = f"state-shop/{b.status().peer_cluster_id}", 2**64 - 1
+        path = f"state-shop/{b.status().peer_cluster_id}"
+        highest = 2**64 - 1
         a.stop()
         state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
         forged = highest if field == "term" else (format.PointId(highest, state.id, "0" * 8),)
@@ -922,7 +942,8 @@ def test_segments_are_compared_concurrently(monkeypatch: pytest.MonkeyPatch) -> 
         async with aclosing(await a.admin.reader("/large@now")) as reader:
             return [at async for batch in blocks.divide(reader, reader.chunks()) for at, _ in batch.written]
 
-    call, offsets = SnapshotReader._call, range(0, 20 * GiB, GiB)
+    call = SnapshotReader._call
+    offsets = range(0, 20 * GiB, GiB)
     monkeypatch.setattr(SnapshotReader, "_call", call_slowly)
     with sites(count=1) as (a,):
         a.call(a.admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/large", size=offsets.stop))

@@ -154,14 +154,16 @@ def test_old_point_does_not_pass_for_a_final_point_of_which_nothing_is_left() ->
 def test_failover_does_not_preserve_a_point_that_was_never_complete() -> None:
     def crash_at_snapshot(loop: Any, address: str, method: str, *arguments: Any) -> Any:
         if method.endswith("Snapshots/Create"):
-            b.world.rpc.call, b.store.away = call, True
+            b.world.rpc.call = call
+            b.store.away = True
             b.stop()
             b.world.scheduler.later(0.1, b.start)
             raise Killed
         return call(loop, address, method, *arguments)
 
     with replicating(interval=3600) as (a, b):
-        call, b.world.rpc.call = b.world.rpc.call, crash_at_snapshot
+        call = b.world.rpc.call
+        b.world.rpc.call = crash_at_snapshot
         write_at_once(a, SECOND)
         b.until(lambda: b.store.away)
         b.promote(force=True)
@@ -250,7 +252,9 @@ def test_one_old_state_of_the_standby_causes_no_full_upload() -> None:
         a.write(**SECOND)
         b.wait_for_point(**SECOND)
         a.sleep(8)
-        before, get, answers = a.store.uploaded_bytes, a.store.get, [old]
+        before = a.store.uploaded_bytes
+        get = a.store.get
+        answers = [old]
 
         async def get_old_once(name: str, offset: int, length: int) -> bytes:
             return answers.pop() if name == path and answers else await get(name, offset, length)
@@ -278,7 +282,8 @@ def test_move_after_two_demotions_survives_a_crash_between_two_volumes() -> None
             site.apply(pb.ROLE_STANDBY, force=force)
             site.until(lambda site=site: site.status().role == pb.ROLE_STANDBY)
         a.sleep(2)
-        call, attaches = b.world.rpc.call, list[str]()
+        call = b.world.rpc.call
+        attaches = list[str]()
         b.world.rpc.call = crash_at_second_attach
         a.store.away = b.store.away = False
         a.apply(pb.ROLE_PRIMARY)
@@ -313,7 +318,8 @@ def test_failover_while_the_first_copy_of_a_new_volume_fills_the_standby() -> No
         a.start()
         a.apply(0, "data", "log", "new")
         a.wait_for(pb.PHASE_FAILING, "the other site reports", 200)
-        point, began = b.read_point(), b.now
+        point = b.read_point()
+        began = b.now
         b.promote(force=True)
         assert b.now - began < 30 and b.read() == point
 
@@ -331,7 +337,8 @@ def test_random_life_of_a_cloned_volume_with_small_sectors(seed: int) -> None:
         return {at: data for at, data in found.items() if any(data)}
 
     def change(site: Site) -> None:
-        path, admin = site.path("data"), site.admin
+        path = site.path("data")
+        admin = site.admin
         for _ in range(4):
             mine = [each for each in site.snapshots() if "@mine" in each]
             kind = rng.choice(["write"] * 4 + ["trim", "trim", "snapshot", "rollback", "forget", "grow", "flatten"])
@@ -387,7 +394,8 @@ def test_random_life_of_a_cloned_volume_with_small_sectors(seed: int) -> None:
                 assert b.do(load(b, b.path("data"))) == point(b)
                 change(a)
                 change(b)
-                abandoned, expected = a.do(load(a, a.path("data"))), b.do(load(b, b.path("data")))
+                abandoned = a.do(load(a, a.path("data")))
+                expected = b.do(load(b, b.path("data")))
                 a.demote(force=True)
                 kept = max(a.status().diverged, key=lambda each: each.sn)
                 a.until(lambda a=a, expected=expected: point(a) == expected, 60, 1)
@@ -510,7 +518,8 @@ def test_retried_demotion_of_a_primary_that_went_back_in_time_keeps_the_newer_po
             raise errors.pop()
         await take_point(*arguments, **options)
 
-    take_point, errors = LocalVolumes.take_point, [Unavailable("the snapshot took too long")]
+    take_point = LocalVolumes.take_point
+    errors = [Unavailable("the snapshot took too long")]
     with replicating(interval=3600) as (a, b):
         return_to_first_point(a, b)
         monkeypatch.setattr(LocalVolumes, "take_point", fail_once)

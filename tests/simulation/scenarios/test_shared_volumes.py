@@ -27,7 +27,9 @@ ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "60"))
 SEED = int(os.environ.get("CURVE_TEST_SEED", "1"))
 FAULTS = ("crash", "crash in the middle", "power", "pause", "partition", "one-way", "reset", "slow disk")
 VOLUME = pb.VolumeRef(path="/v")
-A, B, ZEROS = b"a" * BLOCK_SIZE, b"b" * BLOCK_SIZE, bytes(BLOCK_SIZE)
+A = b"a" * BLOCK_SIZE
+B = b"b" * BLOCK_SIZE
+ZEROS = bytes(BLOCK_SIZE)
 pytestmark = pytest.mark.timeout(600 + 2 * ROUNDS)
 
 
@@ -37,7 +39,8 @@ async def attach(admin: Administrator, node: str, sharing: int = pb.SHARING_EXPL
 
 
 async def join(admin: Administrator, node: str, sharing: int = pb.SHARING_EXPLICIT, host: str = "") -> SharedVolume:
-    granted, cluster = await attach(admin, node, sharing), admin.cluster(admin.process)
+    granted = await attach(admin, node, sharing)
+    cluster = admin.cluster(admin.process)
     cluster.host = host or node
     device = await SharedVolume.open(cluster, granted.volume.id, granted.epoch)
     await device.wait_for_session()
@@ -71,7 +74,8 @@ class Participant(ClientMachine):
         self, world: World, name: str, granted: pb.AttachVolumeReply, role: Callable[[SharedVolume], Awaitable[None]]
     ) -> None:
         super().__init__(world, name)
-        self._granted, self._role = granted, role
+        self._granted = granted
+        self._role = role
         self.has_finished = False
 
     async def work(self, cluster: Cluster) -> None:
@@ -85,10 +89,13 @@ class Participant(ClientMachine):
 @simulated
 async def test_writers_that_take_ownership_from_each_other_never_corrupt_the_volume(admin: Administrator) -> None:
     await admin.create("/v", "....")
-    world, rng, injected = admin.world, random.Random(SEED), Counter[str]()
+    world = admin.world
+    rng = random.Random(SEED)
+    injected = Counter[str]()
     faults = Faults(world, admin)
     faults.rng = rng
-    world.network.jitter, world.network.duplicates = 0.02, 0.05
+    world.network.jitter = 0.02
+    world.network.duplicates = 0.05
 
     def inject() -> None:
         if rng.random() < 0.3:
@@ -276,7 +283,8 @@ async def test_reader_cannot_replace_the_attachments_during_a_metadata_restore(a
     await owner.close()
     hostile = (await reader.wait_for_session())._session
     hostile._update_volume = lambda _volume: None
-    hostile.volume.read_only_attach, hostile.volume.shared[0].node = True, "stranger"
+    hostile.volume.read_only_attach = True
+    hostile.volume.shared[0].node = "stranger"
     await admin.restore_metadata(admin.back_up_metadata())
     restored = await admin.call(admin.mds.namespace.GetVolume, pb.GetVolumeRequest(volume=VOLUME))
     assert [each.node for each in restored.volume.shared] == ["a", "b"]

@@ -180,7 +180,9 @@ class CountingWriter:
     """Writes 1, 2, 3 and so on to all blocks of some volumes in turn, each after the previous one is acknowledged."""
 
     def __init__(self, admin: Administrator, volumes: list[str], pause: float) -> None:
-        self._admin, self._volumes, self._pause = admin, volumes, pause
+        self._admin = admin
+        self._volumes = volumes
+        self._pause = pause
         self.acknowledged = 0
         self._stopping = False
         self._task = asyncio.ensure_future(self._write())
@@ -221,7 +223,8 @@ class CountingWriter:
 
 def test_group_snapshot_is_consistent_when_one_cut_is_late() -> None:
     # The second delay exceeds the hold, so that attempt must fail and be repeated.
-    send, delays = Cuts.send, itertools.cycle((0, 0.3, 0, 1.5, 0, 0.1))
+    send = Cuts.send
+    delays = itertools.cycle((0, 0.3, 0, 1.5, 0, 0.1))
 
     async def send_late(self: Cuts, *arguments: Any) -> None:
         await asyncio.sleep(next(delays))
@@ -244,7 +247,8 @@ def test_group_snapshot_is_consistent_when_one_cut_is_late() -> None:
 @simulated
 async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layers(admin: Administrator) -> None:
     await admin.create("/v", "aaaa")
-    writer, rng = CountingWriter(admin, ["/v"], 0.1), random.Random(1)
+    writer = CountingWriter(admin, ["/v"], 0.1)
+    rng = random.Random(1)
     taken = {}
     for number in range(100):
         taken[str(number)] = await writer.take_snapshot(str(number))
@@ -294,7 +298,8 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
 
 def back_up_pending_clones(admin: Administrator, patch: pytest.MonkeyPatch) -> list[dict[str, bytes]]:
     """Return a list that receives a backup of the metadata before each clone or rollback is carried out."""
-    complete, backups = Clones.complete, []
+    complete = Clones.complete
+    backups = []
 
     async def back_up_and_complete(*arguments: Any) -> None:
         backups.append(admin.back_up_metadata())
@@ -366,7 +371,8 @@ async def discard_second_segment(admin: Administrator) -> None:
 
 @simulated
 async def test_restore_right_after_a_power_failure_keeps_every_acknowledged_change(admin: Administrator) -> None:
-    namespace, ref = admin.mds.namespace, mds_pb2.VolumeRef
+    namespace = admin.mds.namespace
+    ref = mds_pb2.VolumeRef
     for path in ("/a", "/b", "/trashed", "/recovered"):
         await admin.create(path, "aaa.")
     await admin.call(namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=ref(path="/recovered")))
@@ -396,8 +402,10 @@ async def test_restore_right_after_a_power_failure_keeps_every_acknowledged_chan
 @simulated
 async def test_volume_snapshots_that_are_newer_than_the_backup_can_be_deleted_through_csi(admin: Administrator) -> None:
     backend = BlockBackend(admin.mds, "driver")
-    controller, groups = ControllerService(backend, None), GroupControllerService(backend)
-    backup, handles = admin.back_up_metadata(), []
+    controller = ControllerService(backend, None)
+    groups = GroupControllerService(backend)
+    backup = admin.back_up_metadata()
+    handles = []
     capability = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
     for name in ("data", "wal"):
         request = csi.CreateVolumeRequest(name=name, volume_capabilities=[capability])
@@ -465,7 +473,8 @@ def test_empty_segment_does_not_make_an_interrupted_rollback_lose_writes(restore
 
 async def interrupt_rollback(admin: Administrator, name: str) -> None:
     """Start a rollback whose empty segments are allocated in only one of the two copysets."""
-    send, late = ChunkAllocations._send, min(admin.tables.copysets)
+    send = ChunkAllocations._send
+    late = min(admin.tables.copysets)
 
     async def send_to_one(allocations: ChunkAllocations, key: Any, *arguments: Any, **options: Any) -> None:
         await (asyncio.sleep(10_000) if key == late else send(allocations, key, *arguments, **options))
@@ -603,7 +612,8 @@ class Steps:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.left = -1
         self.action: Callable[[], Awaitable[None]]
-        commit, call = ClusterState.commit, CopysetCaller.call
+        commit = ClusterState.commit
+        call = CopysetCaller.call
 
         async def counted_commit(state: ClusterState, *puts: Any, **options: Any) -> None:
             if not all(isinstance(each, CounterRecord) for each in puts) or options:
@@ -625,7 +635,8 @@ class Steps:
 
     def disarm(self) -> bool:
         """Cancel the scheduled fault, and return whether it had already been injected."""
-        was_called, self.left = self.left < 0, -1
+        was_called = self.left < 0
+        self.left = -1
         return was_called
 
 

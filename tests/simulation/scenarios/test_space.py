@@ -31,7 +31,8 @@ def test_volume_whose_snapshot_takes_promised_space_waits_and_its_neighbour_does
     async def scenario(admin: Administrator) -> None:
         for path in ("/v", "/neighbour"):
             await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=path, size=GiB))
-        device, neighbour = await admin.open("/v"), await admin.open("/neighbour")
+        device = await admin.open("/v")
+        neighbour = await admin.open("/neighbour")
         for chunk in range(CHUNKS_PER_SEGMENT):
             await device.write(chunk * CHUNK_SIZE, b"a" * BLOCK_SIZE)
         await admin.snapshot("/v@s")

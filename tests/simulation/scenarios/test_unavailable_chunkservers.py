@@ -20,7 +20,8 @@ def test_write_backs_off_and_keeps_its_deadline() -> None:
         await volume.write(0, bytes(BLOCK_SIZE))
         for machine in admin.world.chunkservers:
             server = machine.server.daemon.server
-            server.routes, server.not_ready = {}, "starting"
+            server.routes = {}
+            server.not_ready = "starting"
         with pytest.raises(DeadlineExceeded):
             await asyncio.wait_for(volume.write(0, bytes(BLOCK_SIZE)), 2)
         assert volume._calls.retries < 20

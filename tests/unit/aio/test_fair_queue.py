@@ -11,7 +11,8 @@ from curve_storage.errors import Overloaded
 
 
 async def test_callers_take_turns() -> None:
-    queue, order = FairQueue(slots=1), []
+    queue = FairQueue(slots=1)
+    order = []
 
     async def request(caller: str) -> None:
         await queue.pause(caller, 0)

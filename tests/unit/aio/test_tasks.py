@@ -27,7 +27,8 @@ async def slow(events: list[str]) -> None:
 async def test_failed_task_leaves_the_set_and_does_not_cancel_the_others() -> None:
     done: list[asyncio.Task[Any]] = []
     tasks = TaskSet(done.append)
-    failing, waiting = tasks.spawn(fail(), name="failing"), tasks.spawn(asyncio.sleep(60))
+    failing = tasks.spawn(fail(), name="failing")
+    waiting = tasks.spawn(asyncio.sleep(60))
     with pytest.raises(ValueError, match="failed"):
         await tasks.join()
     assert done == [failing] and failing.get_name() == "failing"
@@ -36,7 +37,8 @@ async def test_failed_task_leaves_the_set_and_does_not_cancel_the_others() -> No
 
 
 async def test_cancel_and_wait_returns_after_the_tasks_have_cleaned_up() -> None:
-    tasks, events = TaskSet(), list[str]()
+    tasks = TaskSet()
+    events = list[str]()
     tasks.spawn(slow(events))
     await asyncio.sleep(0)
     await tasks.cancel_and_wait()

@@ -16,7 +16,8 @@ from bench.block import baseline
 from curve_storage.block.attach import nbd_protocol as nbd
 from curve_storage.units import KiB, MiB
 
-WRITE, READ = nbd.Command.WRITE, nbd.Command.READ
+WRITE = nbd.Command.WRITE
+READ = nbd.Command.READ
 
 
 def request(kind: int, cookie: int, offset: int, length: int, data: bytes = b"") -> bytes:

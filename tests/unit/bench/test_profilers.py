@@ -65,7 +65,9 @@ def test_cpu_busy_time_excludes_idle_and_iowait() -> None:
 
 
 def test_resource_usage_is_grouped_by_process_name() -> None:
-    a, b, new = ProcessIdentity(1, 1), ProcessIdentity(2, 1), ProcessIdentity(3, 1)
+    a = ProcessIdentity(1, 1)
+    b = ProcessIdentity(2, 1)
+    new = ProcessIdentity(3, 1)
     before = {a: proc_stats.CpuUsage(1, 1, 10, 1), b: proc_stats.CpuUsage(0, 0, 0, 0)}
     after = {
         a: proc_stats.CpuUsage(2, 1.5, 30, 1),

@@ -95,7 +95,8 @@ def test_pods_are_unprivileged_and_get_the_common_values(chart: str) -> None:
 
 @pytest.mark.parametrize("chart", BOTH)
 def test_pod_monitor_selects_a_port_of_the_servers(chart: str) -> None:
-    monitor, pod = changed(chart)["PodMonitor"], pod_templates(changed(chart))[0]
+    monitor = changed(chart)["PodMonitor"]
+    pod = pod_templates(changed(chart))[0]
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
     assert monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     ports = [port["name"] for container in pod["spec"]["containers"] for port in container["ports"]]
@@ -150,7 +151,8 @@ def test_dashboard_shows_lag_rows_and_state_of_its_own_release() -> None:
 
 
 def test_write_service_is_the_leader_lock_and_commits_always_wait_for_a_standby() -> None:
-    config, service = patroni_config(default(POSTGRES)), default(POSTGRES)["Service"]
+    config = patroni_config(default(POSTGRES))
+    service = default(POSTGRES)["Service"]
     assert config["kubernetes"]["use_endpoints"] and config["scope"] == service["metadata"]["name"]
     assert service["spec"] == {"ports": config["kubernetes"]["ports"]}
     settings = config["bootstrap"]["dcs"]
@@ -207,7 +209,8 @@ def test_administrators_connect_only_from_inside_the_pod() -> None:
 
 
 def test_settings_of_patroni_are_closed_to_other_pods() -> None:
-    policy, member = default(POSTGRES)["NetworkPolicy"]["spec"], pod_templates(default(POSTGRES))[0]
+    policy = default(POSTGRES)["NetworkPolicy"]["spec"]
+    member = pod_templates(default(POSTGRES))[0]
     ports = {each["name"]: each["containerPort"] for each in member["spec"]["containers"][0]["ports"]}
     peers = {each["port"]: rule.get("from") for rule in policy["ingress"] for each in rule["ports"]}
     assert ports["monitor"] == MONITOR["PORT"] and peers[ports["monitor"]] == peers[ports["patroni"]]
@@ -273,7 +276,8 @@ def test_reported_statement_has_no_constants_or_comments(statement: str, shown: 
 
 
 def test_volume_is_steady_only_some_time_after_a_stall() -> None:
-    history, states = MONITOR["WriteHistory"](24, 0), []
+    history = MONITOR["WriteHistory"](24, 0)
+    states = []
     for now in range(80):
         if not 20 < now < 60:
             history.record_write(now)

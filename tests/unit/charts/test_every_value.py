@@ -186,7 +186,8 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
         for item in items:
             if item["kind"] == "CurveFilesystem":
                 assert parse_filesystem(item).problems == ()
-                wanted, of = parse_filesystem(item), parse_cluster(cluster, default_image="i")
+                wanted = parse_filesystem(item)
+                of = parse_cluster(cluster, default_image="i")
                 text = objectserver.configuration(wanted, of, 7)
                 parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
             elif item["kind"] == "StorageClass":
@@ -201,7 +202,8 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
 def test_containers_get_valid_config_and_required_environment() -> None:
     assert read_files([item for _, items in results() for item in items]) == {"volumehost.yaml"}
     for container in containers():
-        command, arguments = container.get("command", [""]), container.get("args", [])
+        command = container.get("command", [""])
+        arguments = container.get("args", [])
         known = {variable["name"] for variable in container.get("env", [])}
         asked = set(re.findall(r"\$\((\w+)\)", " ".join([*command, *arguments])))
         assert asked <= known, f"{container['name']}: nothing replaces {asked - known}"

@@ -38,7 +38,8 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     }
     assert all(each["resources"]["requests"]["memory"] for pod in pods for each in pod["spec"]["containers"])
     requests = [requests_of(pod["spec"]) for pod in pods]
-    cpu, memory = sum(each.millicores for each in requests), sum(each.memory for each in requests)
+    cpu = sum(each.millicores for each in requests)
+    memory = sum(each.memory for each in requests)
     assert memory <= 4 * GiB
     page = (CHARTS.parent / "docs" / "reference" / "resources.md").read_text()
     rows = [tuple(map(int, row)) for row in re.findall(r"\| (\d+) \| (\d+)m \| (\d+) MiB \|", page)]

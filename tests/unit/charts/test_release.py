@@ -59,7 +59,8 @@ def test_chart_passes_lint_and_is_self_contained() -> None:
 @pytest.mark.parametrize("path", sorted(CHART.glob("values-*.yaml")), ids=lambda path: path.name)
 def test_platform_values_give_resources_that_the_operator_accepts(path: Path) -> None:
     objects = rendered("curve", "curve", {"image": {}} if "kind" in path.name else None, f"--values={path}")
-    cluster, filesystem = only(objects, "CurveCluster"), only(objects, "CurveFilesystem")
+    cluster = only(objects, "CurveCluster")
+    filesystem = only(objects, "CurveFilesystem")
     cluster["metadata"]["uid"] = filesystem["metadata"]["uid"] = "u"
     assert parse_cluster(cluster, default_image="i").problems == parse_filesystem(filesystem).problems == ()
     assert len(cluster["spec"]["storage"]["directories"]) == (3 if "single" in path.name else 1)

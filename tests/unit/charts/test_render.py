@@ -411,7 +411,8 @@ def test_users_of_a_namespace_can_use_snapshots_but_cannot_change_their_contents
         rules = [rule for each in documents if label in each["metadata"].get("labels", {}) for rule in each["rules"]]
         return {resource for rule in rules if verb in rule["verbs"] for resource in rule["resources"]}
 
-    documents, own = render("operator"), {"volumesnapshots", "volumegroupsnapshots", "curvesnapshotschedules"}
+    documents = render("operator")
+    own = {"volumesnapshots", "volumegroupsnapshots", "curvesnapshotschedules"}
     for verb in ("create", "update", "patch", "delete"):
         assert granted("admin", verb) == granted("edit", verb) == own and not granted("view", verb)
     assert granted("view", "list") >= own

@@ -27,7 +27,8 @@ def test_nothing_is_installed_by_default_or_without_snapshots(settings: tuple[st
 
 def test_advertised_address_leads_to_the_sidecar_of_the_block_driver() -> None:
     found = objects("csi.driverName=block.example")
-    advertised, service = found["SnapshotMetadataService", "block.example"]["spec"], found["Service", NAME]["spec"]
+    advertised = found["SnapshotMetadataService", "block.example"]["spec"]
+    service = found["Service", NAME]["spec"]
     (port,) = service["ports"]
     assert advertised["address"] == f"{NAME}.curve.svc:{port['port']}"
     assert base64.b64decode(advertised["caCert"]) == b"issuer"

@@ -12,7 +12,8 @@ from curve_storage.proto import backups_pb2 as pb
 
 
 async def test_only_a_running_backup_of_the_same_name_is_followed() -> None:
-    client, request = AsyncMock(), pb.CreateBackupRequest(directory="shared/a", name="daily")
+    client = AsyncMock()
+    request = pb.CreateBackupRequest(directory="shared/a", name="daily")
     client.rpc.Create.side_effect = Unavailable("the backup has not started yet")
     client.list_backups.return_value = listed = [pb.Backup(id="old", state=pb.STATE_FAILED)]
     with pytest.raises(Unavailable):

@@ -152,7 +152,8 @@ async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> Non
     assert len(out.splitlines()) <= 25
     code, _out, _err = await curve(config, "status", "--wait", "0.5")
     assert code == 4
-    fake.health, fake.asked = "later", 0
+    fake.health = "later"
+    fake.asked = 0
     code, out, _err = await curve(config, "status", "--wait", "20", "-o", "yaml")
     assert code == 0 and "health: healthy" in out
 

@@ -63,7 +63,8 @@ def test_process_is_identified_by_pid_and_start_time(tmp_path: Path) -> None:
 
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     mark = state.new_mark()
-    stubborn, stopped = sleeper(tmp_path, mark, stubborn=True), sleeper(tmp_path, mark)
+    stubborn = sleeper(tmp_path, mark, stubborn=True)
+    stopped = sleeper(tmp_path, mark)
     os.kill(stopped.pid, signal.SIGSTOP)
     assert terminate([stubborn, stopped], timeout=0.5) == []
     assert not is_alive(stubborn) and not is_alive(stopped)
@@ -152,7 +153,8 @@ async def test_changing_existing_playground_layout_is_rejected(tmp_path: Path, m
 async def test_down_stops_unrecorded_playground_processes(tmp_path: Path) -> None:
     mark = state.new_mark()
     state.save(tmp_path, state.PlaygroundState(mark=mark, volumehost=False))
-    stray, other = sleeper(tmp_path, mark), sleeper(tmp_path, state.new_mark())
+    stray = sleeper(tmp_path, mark)
+    other = sleeper(tmp_path, state.new_mark())
     try:
         assert await Playground(tmp_path).down() == []
         assert not is_alive(stray) and is_alive(other)

@@ -29,7 +29,8 @@ def create(directory: Path, **fields: Any) -> Path:
 
 
 def test_variable_selects_the_playground_to_delete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    default, chosen = create(tmp_path / "curve" / "playground"), create(tmp_path / "chosen")
+    default = create(tmp_path / "curve" / "playground")
+    chosen = create(tmp_path / "chosen")
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.setenv("CURVE_PLAYGROUND", str(chosen))
     assert CliRunner().invoke(commands.app, ["down", "--delete"]).exit_code == 0
@@ -56,7 +57,8 @@ def test_variable_never_falls_back_to_the_machines_cluster(tmp_path: Path, monke
 
 def test_suggested_shell_commands_select_the_playground(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "SYSTEM_CONFIG", tmp_path / "client.yaml")
-    default, environ = Path("/data/curve/playground"), {"XDG_DATA_HOME": "/data"}
+    default = Path("/data/curve/playground")
+    environ = {"XDG_DATA_HOME": "/data"}
     assert commands.shell_setup(default, environ) == []
     assert commands.shell_setup(Path("/a b"), environ) == ["export CURVE_PLAYGROUND='/a b'"]
     assert commands.shell_setup(Path("/a"), {"CURVE_PLAYGROUND": "/a"}) == []
@@ -131,7 +133,9 @@ class MemoryDevice(dict[int, bytes]):
 
 
 def test_demo_notices_lost_data(tmp_path: Path) -> None:
-    device, pieces, files = MemoryDevice(), dict[int, bytes](), dict[str, bytes]()
+    device = MemoryDevice()
+    pieces = dict[int, bytes]()
+    files = dict[str, bytes]()
     demo.write_pieces(device, 0, pieces)
     demo.verify_pieces(device, pieces)
     device.popitem()

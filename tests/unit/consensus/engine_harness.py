@@ -116,7 +116,8 @@ class Member:
         while engine.log.pool.needs_more_files():
             engine.log.pool.prepare()
         engine.log.resume()
-        sent, engine.outgoing = engine.outgoing, {}
+        sent = engine.outgoing
+        engine.outgoing = {}
         for node, messages in sent.items():
             peer = self.lab.members[node].engine
             for message in messages:
@@ -126,7 +127,8 @@ class Member:
             self.writing = engine.take_batch()
         if self.writing is None or self.disk_hangs:
             return bool(sent)
-        batch, self.writing = self.writing, None
+        batch = self.writing
+        self.writing = None
         batch.write()
         engine.batch_done(batch)
         return True

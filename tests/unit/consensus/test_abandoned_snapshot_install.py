@@ -9,7 +9,8 @@ from tests.unit.consensus.engine_harness import Lab
 
 def test_entries_acknowledged_after_an_abandoned_snapshot_install_survive_a_restart(tmp_path: Path) -> None:
     lab = Lab(tmp_path)
-    leader, follower = lab.lead(1), lab.members[2]
+    leader = lab.lead(1)
+    follower = lab.members[2]
     lab.run(1.0)
     reached = leader.machine.index + 2
     assert follower.engine is not None

@@ -219,14 +219,16 @@ def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
 @pytest.mark.parametrize("heard_again", [False, True])
 def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_lease(heard_again: bool) -> None:
     slow = replace(scaled_raft_config(5.0), hibernate_after=0.0)
-    lab, membership = Lab(1, 2, 3), Membership(voters=(1, 2, 3))
+    lab = Lab(1, 2, 3)
+    membership = Membership(voters=(1, 2, 3))
     for number in (1, 2):
         lab.members[number] = Member(lab, number, membership, slow)
     former = lab.elect(1)
     lab.advance(1.0)
     lab.cut = {1}
     lab.now += 0.3
-    before, again = lab.raft(2), replace(scaled_raft_config(1.0, former=5.0), hibernate_after=0.0)
+    before = lab.raft(2)
+    again = replace(scaled_raft_config(1.0, former=5.0), hibernate_after=0.0)
     state = RestoredState(
         before.term, before.out.vote, last_index=before.log.last, runs=[(1, before.term)], configs=[(0, membership)],
         applied=before.applied,
@@ -296,7 +298,8 @@ def test_forced_vote_is_refused_by_a_voter_that_saw_the_leader_continue() -> Non
 def test_restarted_voter_waits_for_leases_granted_before() -> None:
     lab = Lab(1, 2, 3)
     raft = lab.raft(2)
-    raft.out.term, raft.follower.contact = 3, lab.now
+    raft.out.term = 3
+    raft.follower.contact = lab.now
     raft.step(Message(VOTE, 1, 1, 2, 4, 9, 3), lab.now + 0.1)
     assert raft.term == 3
     raft.step(Message(VOTE, 1, 1, 2, 4, 9, 3), lab.now + CONFIG.lease + 0.1)

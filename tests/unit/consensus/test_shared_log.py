@@ -30,7 +30,8 @@ def test_wal_contents_survive_a_restart(tmp_path: Path) -> None:
     commit(log)
     log.close()
     log = opened(tmp_path)
-    five, six = log.groups[5], log.groups[6]
+    five = log.groups[5]
+    six = log.groups[6]
     assert (five.term, five.vote, five.last_index, five.last_term) == (4, 2, 11, 4)
     assert five.configs == [(0, MEMBERS), (11, changed)]
     assert headers(log, 6) == [b"%d" % index for index in range(1, 8)] + [b"other"]

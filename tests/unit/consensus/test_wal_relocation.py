@@ -14,7 +14,8 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, SMALL, commit, headers, opened, put
 
 LARGE = LogConfig(segment_size=SEGMENT, max_size=20 * SEGMENT)
-STILL, BUSY = 5, 6
+STILL = 5
+BUSY = 6
 CHANGED = Membership(voters=(1, 2), epoch=2)
 
 

@@ -65,7 +65,8 @@ async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast
     # Stop the writer's clock, because a preemption of 8 ms during a write would make the disk count as slow.
     monkeypatch.setattr("curve_storage.consensus.wal.writer.time", SimpleNamespace(perf_counter=lambda: 0.0))
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
-    sync, file = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error))
+    file = File()
     sync.start()
     try:
         await run(sync, file, finished, 100)
@@ -84,7 +85,8 @@ async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast
 @pytest.mark.parametrize("quick", [True, False])
 async def test_wal_write_failure_is_reported(quick: bool) -> None:
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
-    sync, file = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error))
+    file = File()
     sync.start()
     try:
         sync._latency = settled(0.0 if quick else 1.0)

@@ -187,7 +187,8 @@ async def test_leader_with_an_unconfirmed_lease_waits_and_resumes_if_it_is_still
     waiting = asyncio.create_task(election.wait_while_in_doubt())
     await asyncio.sleep(0.2)
     assert not waiting.done() and not election.is_leader()
-    etcd.reachable, etcd.ttl = True, 3.0 * held
+    etcd.reachable = True
+    etcd.ttl = 3.0 * held
     await asyncio.wait_for(waiting, 30)
     assert (election.is_leader(), election.term, doubts) == (held, 5, [2.0] * held)
     await election.resign()

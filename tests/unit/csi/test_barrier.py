@@ -13,7 +13,8 @@ from curve_storage.errors import Aborted
 
 
 async def test_incomplete_sets_cannot_occupy_all_workers_of_the_sidecar() -> None:
-    barrier, take = Barrier(ManualClock()), AsyncMock()
+    barrier = Barrier(ManualClock())
+    take = AsyncMock()
     waiting = [asyncio.create_task(barrier.join(key, 2, f"s{key}", "v", take)) for key in range(MAX_WAITING)]
     await asyncio.sleep(0)
     with pytest.raises(Aborted):
@@ -26,7 +27,8 @@ async def test_incomplete_sets_cannot_occupy_all_workers_of_the_sidecar() -> Non
 
 
 async def test_request_that_has_left_gets_no_snapshot() -> None:
-    clock, take = ManualClock(), AsyncMock()
+    clock = ManualClock()
+    take = AsyncMock()
     barrier = Barrier(clock, wait_seconds=0)
     for name in "ab":
         with pytest.raises(Aborted):

@@ -53,8 +53,11 @@ class Signer:
     """A fake API server and operator that signs certificates. Its clock is `ahead` of the node's."""
 
     def __init__(self, directory: Path) -> None:
-        self.now, self.ahead, self.asked = NOW, timedelta(0), 0
-        self._folder, self._given = directory, ""
+        self.now = NOW
+        self.ahead = timedelta(0)
+        self.asked = 0
+        self._folder = directory
+        self._given = ""
         self.trust(tls.new_authority("curve", NOW))
         files = {"ca": directory / "ca.crt", "cert": directory / "tls.crt", "key": directory / "tls.key"}
         (directory / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
@@ -108,7 +111,8 @@ async def test_future_dated_certificate_does_not_replace_valid_one(tmp_path: Pat
 async def test_node_with_fast_clock_does_not_renew_continuously(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    signer, slept = Signer(tmp_path), 0.0
+    signer = Signer(tmp_path)
+    slept = 0.0
     signer.now, signer.ahead = NOW + timedelta(days=40), timedelta(days=-40)
 
     async def sleep(seconds: float) -> None:
@@ -123,7 +127,9 @@ async def test_node_with_fast_clock_does_not_renew_continuously(
 
 
 def test_volume_host_uses_shared_certificate_until_its_node_has_its_own(tmp_path: Path) -> None:
-    shared, directory, client = tmp_path / "tls", tmp_path / "certificate", tmp_path / "client.yaml"
+    shared = tmp_path / "tls"
+    directory = tmp_path / "certificate"
+    client = tmp_path / "client.yaml"
     shared.mkdir()
     files = {"ca": shared / "ca.crt", "cert": shared / "tls.crt", "key": shared / "tls.key"}
     for path in files.values():

@@ -82,7 +82,8 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
             raise InUse(f"attached to {volume.attached_node}", where=volume.path)
         if not volume.attached_node:
             volume.epoch += 1
-        volume.attached_node, volume.read_only_attach = request.node, request.read_only
+        volume.attached_node = request.node
+        volume.read_only_attach = request.read_only
         return mds.AttachVolumeReply(volume=volume, epoch=volume.epoch)
 
     async def ReleaseVolume(self, request: mds.ReleaseVolumeRequest, context: Any) -> mds.VolumeReply:
@@ -189,7 +190,8 @@ async def test_publish_returns_epoch_and_allows_only_one_node(world: ControllerH
     assert await world.controller.ControllerPublishVolume(request) == first
     request.readonly = True
     assert await code_of(world.controller.ControllerPublishVolume(request)) == grpc.StatusCode.ALREADY_EXISTS
-    request.readonly, request.node_id = False, "n2"
+    request.readonly = False
+    request.node_id = "n2"
     assert await code_of(world.controller.ControllerPublishVolume(request)) == grpc.StatusCode.FAILED_PRECONDITION
     request.node_id = "n9"
     assert await code_of(world.controller.ControllerPublishVolume(request)) == grpc.StatusCode.NOT_FOUND

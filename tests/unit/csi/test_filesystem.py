@@ -303,7 +303,8 @@ async def test_unfinished_xfs_without_checksums_is_reformatted(device: Path) -> 
 
 async def test_ext4_whose_growth_was_interrupted_is_repaired_with_all_files(device: Path, tmp_path: Path) -> None:
     """resize2fs is killed at various points, as by a node crash, and the PVC may grow again before staging."""
-    source, state = tmp_path / "source", tmp_path / "state"
+    source = tmp_path / "source"
+    state = tmp_path / "state"
     source.mkdir()
     for number in range(50):
         (source / f"file{number}").write_bytes(os.urandom(20_000))

@@ -112,7 +112,8 @@ def test_filesystem_volume_size_is_rounded_up_to_whole_mebibytes() -> None:
 
 
 def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -> None:
-    root, outside = tmp_path / "volume", tmp_path / "outside"
+    root = tmp_path / "volume"
+    outside = tmp_path / "outside"
     for file in (root / "a" / "b" / "file", root / "done" / "file", outside / "file"):
         file.parent.mkdir(parents=True, mode=0o700)
         file.touch(0o600)

@@ -15,7 +15,8 @@ from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
-BLOCK, SHARED = str(block_id.create("c", "default", 24)), str(fs_id.create("c", "shared", "pvc-1"))
+BLOCK = str(block_id.create("c", "default", 24))
+SHARED = str(fs_id.create("c", "shared", "pvc-1"))
 
 
 @pytest.mark.parametrize(

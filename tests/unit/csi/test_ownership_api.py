@@ -29,7 +29,8 @@ async def test_request_overtakes_idle_connections_and_forged_tokens(
 ) -> None:
     published = SimpleNamespace(target=Path("/kubelet/volumeDevices/publish/pv/standby"))
     monkeypatch.setattr(ownership_api.mountinfo, "mounts", lambda: [published])
-    forged_reviews, is_reviewing = [], asyncio.Event()
+    forged_reviews = []
+    is_reviewing = asyncio.Event()
 
     async def review(_path: str, body: Any) -> Any:
         if body["spec"]["token"] != token_of("standby"):
@@ -46,7 +47,8 @@ async def test_request_overtakes_idle_connections_and_forged_tokens(
     port = api.start("127.0.0.1", 0)
 
     async def ask(token: str) -> int:
-        url, headers = f"http://127.0.0.1:{port}/v1/devices/7:0/acquire", {"Authorization": f"Bearer {token}"}
+        url = f"http://127.0.0.1:{port}/v1/devices/7:0/acquire"
+        headers = {"Authorization": f"Bearer {token}"}
         async with asyncio.timeout(20), aiohttp.request("POST", url, headers=headers) as reply:
             return reply.status
 
@@ -90,7 +92,8 @@ async def test_connection_carries_one_small_request(sent: bytes, answers: int) -
 
 
 async def test_request_is_cancelled_when_its_caller_disconnects() -> None:
-    started, cancelled = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def review(*_: Any) -> None:
         started.set()

@@ -55,7 +55,8 @@ def volume(driver: str, handle: str) -> dict[str, Any]:
     return {"metadata": {"name": "pv"}, "spec": {"csi": {"driver": driver, "volumeHandle": handle}}}
 
 
-BLOCK, SHARED = volume("block.test", "1.c.default.a"), volume("fs.test", "1.c/shared/tree")
+BLOCK = volume("block.test", "1.c.default.a")
+SHARED = volume("fs.test", "1.c/shared/tree")
 SCRATCH = volume("block.test", "1.c.local@n1.b")
 SCRATCH["spec"]["claimRef"] = {"name": "p-scratch"}
 
@@ -111,8 +112,10 @@ def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] =
 
 
 def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
-    moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stay_reason="daemon")
-    bare, tied = pod("bare", [2], ["own"], has_owner=False, stay_reason="bare"), pod("tied", [2, 3])
+    moving = pod("db", [1], ["shared"])
+    agent = pod("agent", [], ["shared"], stay_reason="daemon")
+    bare = pod("bare", [2], ["own"], has_owner=False, stay_reason="bare")
+    tied = pod("tied", [2, 3])
     plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
     assert (plan.volumes, plan.filesystems) == ({1, 4}, {"shared", "unused"})
     assert (plan.moved, plan.recreated) == ((moving,), (agent,))
@@ -120,7 +123,9 @@ def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
 
 
 def test_failed_fence_blocks_only_pods_that_use_it() -> None:
-    db, both, web = pod("db", [1]), pod("both", [2], ["shared"]), pod("web", [3], ["other"])
+    db = pod("db", [1])
+    both = pod("both", [2], ["shared"])
+    web = pod("web", [3], ["other"])
     wanted = pod_policy.plan([db, both, web], {1, 2, 3}, {"shared", "other"})
     assert pod_policy.exclude_unfenced(wanted, [], []) == wanted
     rest = pod_policy.exclude_unfenced(wanted, [3], ["shared"])

@@ -21,7 +21,9 @@ from curve_storage.mds.volumes.broken_volumes import REPORT_TTL
 from curve_storage.proto import mds_pb2 as mds
 
 DRIVERS = {"block": "block.test", "fs": "fs.test"}
-NODES, VOLUMES, PODS = "/api/v1/nodes", "/api/v1/persistentvolumes", "/api/v1/namespaces/default/pods"
+NODES = "/api/v1/nodes"
+VOLUMES = "/api/v1/persistentvolumes"
+PODS = "/api/v1/namespaces/default/pods"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 MOUNT = mds.HeldMount(id=7, filesystem="shared", path="/mounts/shared/mount")
@@ -315,7 +317,8 @@ async def test_outdated_report_does_not_restart_pod_with_new_mount(world: FakeCl
 
 
 async def test_volume_that_keeps_breaking_is_restarted_less_and_less_often(world: FakeCluster) -> None:
-    recovery, delays = broken_volume(world), []
+    recovery = broken_volume(world)
+    delays = []
     for number in range(6):
         world.now += 4000 if number == 5 else 20
         world.pod("block")
@@ -332,7 +335,8 @@ async def test_claim_names_in_a_tenants_pod_neither_reach_the_api_nor_delay_reco
     names = ["?watch=1", "../../..", "%zz", "x" * 100_000, *map(str, range(count))]
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}} for name in names]
     world.put(PODS, "hostile", spec={"volumes": volumes})
-    paths, get = [], world.get
+    paths = []
+    get = world.get
     monkeypatch.setattr(world, "get", lambda path: paths.append(path) or get(path))
     assert [each.name for each in await world.objects.pods_on("n1", "c")] == ["pod"]
     assert len(paths) < 5 and not [each for each in paths if len(each) > 100 or "?" in each or ".." in each]

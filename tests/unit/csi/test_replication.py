@@ -29,7 +29,8 @@ REPLICA = Replica("1.here.default.1", '{"spec":{"volumeMode":"Filesystem"}}')
 BLOCK = ClaimStatus(name="data", volume=REPLICA.csi_id)
 THEIRS = ClaimStatus(name="data", shared=SharedSource(cluster="there", path="shared/a"))
 OURS = ClaimStatus(name="data", shared=SharedSource(cluster="here", path="shared/b"))
-OUR_DIRECTORY, OTHER_VOLUME = "1.here/shared/b", "1.here.default.2"
+OUR_DIRECTORY = "1.here/shared/b"
+OTHER_VOLUME = "1.here.default.2"
 
 
 def pvc(*, bound: bool = False, mark: str = "", namespace: str = "shop", **spec: Any) -> dict[str, Any]:
@@ -198,7 +199,8 @@ def site(role: Any, peer: Any, phase: Any = pb.PHASE_REPLICATING) -> pb.Replicat
     )
 
 
-PRIMARY, STANDBY = site(pb.ROLE_PRIMARY, pb.ROLE_STANDBY), site(pb.ROLE_STANDBY, pb.ROLE_PRIMARY)
+PRIMARY = site(pb.ROLE_PRIMARY, pb.ROLE_STANDBY)
+STANDBY = site(pb.ROLE_STANDBY, pb.ROLE_PRIMARY)
 SUCCESSOR = site(pb.ROLE_STANDBY, pb.ROLE_STANDBY)
 SUPERSEDED = site(pb.ROLE_PRIMARY, pb.ROLE_PRIMARY, pb.PHASE_SUPERSEDED)
 FINAL = ClaimStatus(name="data", shared=SharedSource(cluster="there", path="shared/a", final="last"), backup="last")

@@ -145,11 +145,13 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
 async def test_failed_kubelet_registration_is_retried(tmp_path: Path) -> None:
     """Until then the kubelet does not know the driver, so no volume can be used on the node."""
     # The names are short because the path of a Unix socket is limited to 107 bytes.
-    directory, away = tmp_path / "r", tmp_path / "a"
+    directory = tmp_path / "r"
+    away = tmp_path / "a"
     directory.mkdir()
     made = Registration(directory, DRIVER, "/csi/csi.sock")
     labels: dict[str, str] = {}
-    reads, reachable = 0, True
+    reads = 0
+    reachable = True
 
     async def facts() -> dict[str, str]:
         nonlocal reads
@@ -193,7 +195,8 @@ async def test_failed_kubelet_registration_is_retried(tmp_path: Path) -> None:
 
 
 async def test_driver_registers_again_until_the_kubelet_accepts_it(tmp_path: Path) -> None:
-    made, socket = Registration(tmp_path, DRIVER, "/csi/csi.sock"), tmp_path / f"{DRIVER}-reg.sock"
+    made = Registration(tmp_path, DRIVER, "/csi/csi.sock")
+    socket = tmp_path / f"{DRIVER}-reg.sock"
 
     async def is_reopened_by_next_check() -> bool:
         checked = asyncio.Event()

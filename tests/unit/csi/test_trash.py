@@ -31,7 +31,8 @@ SPEC = {
 
 async def delete(read: AsyncMock) -> tuple[mds.Volume, AsyncMock]:
     """Delete a volume of 2 GiB through the controller, and return it as it is in the trash, with the backend."""
-    volume, backend = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"}), AsyncMock()
+    volume = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"})
+    backend = AsyncMock()
     volume.created_ms = 1_800_000_000_000
     backend.get.return_value = volume
     backend.client.namespace.UpdateVolume.side_effect = lambda request, timeout: volume.labels.update(request.labels)
@@ -46,7 +47,8 @@ class Cluster:
     find = Kubectl.find
 
     def __init__(self, volume: mds.Volume, **objects: Any) -> None:
-        self.volume, self.objects = volume, objects
+        self.volume = volume
+        self.objects = objects
         self.changes: list[Any] = []
 
     def run(self, verb: str, kind: str, *more: str, stdin: str = "") -> str:

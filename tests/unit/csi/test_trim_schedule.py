@@ -8,7 +8,9 @@ import pytest
 
 from curve_csi.block.trim_schedule import MAX_RECORDS, TrimSchedule
 
-HOUR, DAY, WEEK = 3600, 86400, 604800
+HOUR = 3600
+DAY = 86400
+WEEK = 604800
 START = 1_800_000_000
 
 
@@ -21,7 +23,8 @@ def trim_due(schedule: TrimSchedule, volumes: list[int], now: float) -> int:
 
 
 def test_trims_are_spread_over_the_interval_despite_daily_restarts() -> None:
-    schedule, trims = TrimSchedule(WEEK), Counter[int]()
+    schedule = TrimSchedule(WEEK)
+    trims = Counter[int]()
     for day in range(8):
         schedule = TrimSchedule(WEEK, schedule.encode())
         trims[day] = trim_due(schedule, list(range(700)), START + day * DAY)

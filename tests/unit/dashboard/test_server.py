@@ -238,7 +238,8 @@ async def test_unreadable_cluster_is_not_shown_as_empty() -> None:
 async def test_only_a_service_without_a_store_means_that_backups_are_not_set_up(
     dashboard: Dashboard, service: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mds, client = AsyncMock(), AsyncMock()
+    mds = AsyncMock()
+    client = AsyncMock()
     mds.backup_locator.Locate.return_value = LocateReply(addresses=[] if service == "stopped" else ["service:5556"])
     client.rpc.ListLatest.side_effect = TimeoutError() if service == "silent" else NoBackupStore("no store")
     monkeypatch.setattr(collect, "BackupClient", lambda *_: client)
@@ -337,7 +338,8 @@ async def test_connections_and_checks_of_others_do_not_delay_an_administrator(to
         await released.wait()
         raise Unavailable("no answer")
 
-    checks, released = asyncio.Queue[None](), asyncio.Event()
+    checks = asyncio.Queue[None]()
+    released = asyncio.Event()
     async with (
         serving(create_app(Stalled().backend), "127.0.0.1", 0) as port,
         idle_connections(port, MAX_CONNECTIONS + 1) as held,

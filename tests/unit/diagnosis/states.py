@@ -32,7 +32,8 @@ def cluster(
         host += f'curve_volume_request_seconds_sum{{operation="write",volume="{volume}"}} {iops * time * latency}\n'
     scrapes = [scrape("host", time, host)]
     for disk in range(1, 7):
-        text, seconds = f'curve_replica_server_info{{disk="{disk}"}} 1\n', 5 * time * (sync or {}).get(disk, 0.001)
+        text = f'curve_replica_server_info{{disk="{disk}"}} 1\n'
+        seconds = 5 * time * (sync or {}).get(disk, 0.001)
         for name, labels in (("curve_raft_log_sync", ""), ("curve_chunkserver_io", '{operation="write"}')):
             text += f"{name}_seconds_count{labels} {5 * time}\n{name}_seconds_sum{labels} {seconds}\n"
         scrapes.append(scrape(f"chunkserver{disk}", time, text))

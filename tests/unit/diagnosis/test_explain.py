@@ -161,7 +161,8 @@ def test_finding_has_only_the_text_of_the_links_in_its_remedy() -> None:
 def test_instant_restore_shows_its_progress_and_explains_a_stall() -> None:
     state = cluster(extra=STALLED)
     (volume,) = (each for each in state.volumes if each.name == "shop/data")
-    volume.restored_percent, volume.restore_problem = 40, "the bucket does not answer"
+    volume.restored_percent = 40
+    volume.restore_problem = "the bucket does not answer"
     causes = explain(state, "shop/data").causes
     assert [each.code for each in flatten(causes)] == ["restore_waiting", "volume_stalled"]
     volume.restore_problem = ""

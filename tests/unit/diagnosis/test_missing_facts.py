@@ -46,7 +46,8 @@ def test_mds_that_does_not_know_the_replicas_is_not_believed(state: model.Cluste
 
 
 def test_claim_is_not_healthy_without_the_disks(state: model.ClusterState) -> None:
-    state.disks, state.unknown = [], {"disks": "timeout"}
+    state.disks = []
+    state.unknown = {"disks": "timeout"}
     assert explain(state, "shop/data").verdict == "unknown"
 
 

@@ -12,7 +12,8 @@ from tests.unit.diagnosis.states import cluster
 
 @pytest.mark.parametrize("path", ["/plain", '/a,le="1"} 2', "/back\\n\nslash\\", "/ü\u2028"])
 def test_histogram_of_the_client_library_gives_rate_mean_and_quantiles(path: str) -> None:
-    registry, labels = CollectorRegistry(), {"operation": "read", "path": path, "volume": "3"}
+    registry = CollectorRegistry()
+    labels = {"operation": "read", "path": path, "volume": "3"}
     family = Histogram("curve_volume_request_seconds", "", list(labels), buckets=(1, 2, 4), registry=registry)
     family.labels(**labels).observe(100)
     before = cluster(0, extra=generate_latest(registry).decode())

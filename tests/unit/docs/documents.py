@@ -46,14 +46,18 @@ class Command:
 def blocks(page: Path) -> list[Block]:
     """Return the fenced code blocks of a page."""
     found: list[Block] = []
-    language, start, lines = "", 0, list[str]()
+    language = ""
+    start = 0
+    lines = list[str]()
     inside = False
     for number, line in enumerate(page.read_text().splitlines(), 1):
         if _FENCE.match(line):
             if inside:
                 found.append(Block(page, start, language, textwrap.dedent("\n".join(lines)) + "\n"))
             else:
-                language, start, lines = line.strip().strip("`"), number + 1, []
+                language = line.strip().strip("`")
+                start = number + 1
+                lines = []
             inside = not inside
         elif inside:
             lines.append(line)
@@ -64,7 +68,8 @@ def blocks(page: Path) -> list[Block]:
 def section_blocks(guide: str, heading: str) -> list[Block]:
     """Return the shell blocks below a heading of a guide, including those of its subsections."""
     page = GUIDES[guide]
-    lines, found = page.read_text().splitlines(), blocks(page)
+    lines = page.read_text().splitlines()
+    found = blocks(page)
     fenced = {number for block in found for number in range(block.line, block.line + block.text.count("\n"))}
     headings = [
         (number, len(match[1]), match[2])

@@ -20,9 +20,11 @@ def find_sections(source: str) -> Iterator[tuple[str, str]]:
     """Yield the guide and heading of each section that a test module names in a call or in a pair."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Call):
-            values, function = node.args, ast.unparse(node.func)
+            values = node.args
+            function = ast.unparse(node.func)
         elif isinstance(node, ast.Tuple):
-            values, function = node.elts, ""
+            values = node.elts
+            function = ""
         else:
             continue
         texts = [each.value if isinstance(each, ast.Constant) else None for each in values]

@@ -6,7 +6,8 @@ from tests.unit.docs.public_names import HEADER, LIST_FILE, collect_names
 
 
 def test_public_names_match_the_checked_in_list() -> None:
-    listed, current = set(LIST_FILE.read_text().splitlines()) - {HEADER}, set(collect_names())
+    listed = set(LIST_FILE.read_text().splitlines()) - {HEADER}
+    current = set(collect_names())
     changes = [f"- {name}" for name in sorted(listed - current)] + [f"+ {name}" for name in sorted(current - listed)]
     assert not changes, (
         "Public names have changed. Removing a released name breaks upgrades, dashboards or configuration files. "

@@ -100,7 +100,8 @@ def test_units_pass_systemd_analyze_verify(path: Path, tmp_path: Path) -> None:
 
 
 def test_stopping_the_volume_host_leaves_keeper_and_data_processes_running() -> None:
-    host, keeper = unit(DIRECTORY / "curve-volumehost.service"), unit(DIRECTORY / "curve-keeper.service")
+    host = unit(DIRECTORY / "curve-volumehost.service")
+    keeper = unit(DIRECTORY / "curve-keeper.service")
     service = host["Service"]
     assert service["KillMode"] == "process", "else systemd ends the processes that serve the volumes"
     assert service["OOMPolicy"] == "continue", "else one of them being killed stops all"

@@ -84,12 +84,17 @@ class Mount:
     def __init__(self, world: World, session: int, generation: int) -> None:
         self.calls = Calls(world, generation)
         partitions: Any = RemoteMetadataClient.__new__(RemoteMetadataClient)
-        partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
+        partitions.session = session
+        partitions.calls = self.calls
+        partitions.settled = lambda: self.files.settled
         partitions._grant = SimpleNamespace(filesystem=world.filesystem, where="test")
         partitions._grant.update_store_table = lambda table: self.files.objects.stores.update(table)
-        partitions._groups, partitions._sequences = {0: 1}, defaultdict(SequenceAllocator)
-        partitions.registration, partitions._used = None, {ROOT_INO}
-        directory, clock = world.folder / f"mount{session}", SystemClock()
+        partitions._groups = {0: 1}
+        partitions._sequences = defaultdict(SequenceAllocator)
+        partitions.registration = None
+        partitions._used = {ROOT_INO}
+        directory = world.folder / f"mount{session}"
+        clock = SystemClock()
         partitions.clock = clock
         directory.mkdir(exist_ok=True)
         objects = SliceStore(world.stores(), partitions, StallMonitor(clock, "test"), generation)
@@ -135,7 +140,8 @@ class World:
     cache_size = 0
 
     def __init__(self, directory: Path) -> None:
-        self.folder, self.store = directory, directory / "store"
+        self.folder = directory
+        self.store = directory / "store"
         self.store.mkdir()
         self.engine = KvStore(directory / "db", shared_cache(MiB), create=True)
         self.exports = ExportViews(self.engine)
@@ -191,7 +197,9 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
-    recalls, made, clock = LeaseRecalls(), [], SystemClock()
+    recalls = LeaseRecalls()
+    made = []
+    clock = SystemClock()
     monkeypatch.setattr(partitions, "CopysetClient", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
 
     async def one(

@@ -141,7 +141,8 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
 
 
 async def test_list_is_read_in_pages() -> None:
-    objects, sizes = list(range(2 * client.PAGE_SIZE + 1)), []
+    objects = list(range(2 * client.PAGE_SIZE + 1))
+    sizes = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
         assert request.query["labelSelector"] == "a"

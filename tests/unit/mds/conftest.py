@@ -82,7 +82,8 @@ class Disk:
                 id=self.id,
             )
         )
-        self.id, self.secret = record.id, record.secret
+        self.id = record.id
+        self.secret = record.secret
 
     async def beat(self, *, full: bool = True, obey: bool = True) -> HeartbeatResult:
         answer = await self.cluster.term.heartbeats.report(
@@ -213,7 +214,8 @@ class MiniCluster:
         for _ in range(count):
             number = len(self.disks) + 1
             disk = Disk(self, number, f"zone-{number % zones}", capacity)
-            disk.kind, disk.pool = kind, pool
+            disk.kind = kind
+            disk.pool = pool
             self.disks.append(disk)
             await disk.register()
             await disk.beat()

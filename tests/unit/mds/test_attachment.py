@@ -230,7 +230,8 @@ async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluste
     await pooled.term.namespace.create_volume("/a", GiB)
     await open_(pooled, "/a")
     await pooled.beats(1)
-    monitor, presence = pooled.term.context.monitor, pooled.term.node_liveness
+    monitor = pooled.term.context.monitor
+    presence = pooled.term.node_liveness
     await pooled.term.namespace.create_volume("/b", GiB)
     await pooled.term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=5)
     presence.record_contact("n1")

@@ -36,7 +36,8 @@ class Leading:
     """A stub election in which this MDS is the only member and the leader."""
 
     def __init__(self, term: LeaderTerm, address: str) -> None:
-        self._term, self._address = term, address
+        self._term = term
+        self._address = address
 
     def term(self) -> LeaderTerm:
         return self._term
@@ -84,7 +85,8 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
-    back, front = create_server(), create_server(interceptors=[CsiInterceptor()])
+    back = create_server()
+    front = create_server(interceptors=[CsiInterceptor()])
     address = f"unix:{tmp_path / 'mds.sock'}"
     add_services(back, Leading(pooled.term, address))
     listen(back, address)
@@ -161,10 +163,8 @@ async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Dr
 async def test_read_write_many_volume_is_published_to_each_node_separately(
     pooled: Cluster, driver: Driver, parameters: dict[str, str], ownership: str
 ) -> None:
-    controller, many = (
-        driver.controller,
-        csi.VolumeCapability(block={}, access_mode={"mode": "MULTI_NODE_MULTI_WRITER"}),
-    )
+    controller = driver.controller
+    many = csi.VolumeCapability(block={}, access_mode={"mode": "MULTI_NODE_MULTI_WRITER"})
     create = csi.CreateVolumeRequest(name="v", volume_capabilities=[many], parameters=parameters)
     volume = (await controller.CreateVolume(create)).volume
 

@@ -90,7 +90,8 @@ async def test_no_full_copy_is_asked_for_if_it_would_use_the_same_disks(cluster:
 async def test_deleting_a_source_copies_nothing_and_leaves_no_recurring_work(
     cluster: MiniCluster, image: SnapshotRecord
 ) -> None:
-    term, tables = cluster.term, cluster.term.context.tables
+    term = cluster.term
+    tables = cluster.term.context.tables
     await clone(cluster, image, "/vm")
     await term.snapshots.delete([image])
     await term.namespace.delete("/image", 0, force=True)
@@ -107,7 +108,8 @@ async def test_deleting_a_source_copies_nothing_and_leaves_no_recurring_work(
 
 async def test_200_cycles_of_snapshot_clone_and_delete_fit_next_to_a_third_of_the_pool(cluster: MiniCluster) -> None:
     await cluster.with_pool(disks=6, capacity=3 * GiB)
-    term, source = cluster.term, await create_allocated(cluster, "/data")
+    term = cluster.term
+    source = await create_allocated(cluster, "/data")
     await term.namespace.extend("/data", 0, 2 * GiB)
     for cycle in range(200):
         snapshot = await take(cluster, source, name=str(cycle))

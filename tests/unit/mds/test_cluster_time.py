@@ -40,7 +40,8 @@ def test_clock_majority_is_counted_over_all_servers() -> None:
 
 
 def test_clock_correction_is_recomputed_once_per_second_in_large_cluster() -> None:
-    own, looks = ManualClock(), 0
+    own = ManualClock()
+    looks = 0
 
     def count() -> int:
         nonlocal looks

@@ -57,7 +57,8 @@ async def test_clock_errors_neither_trigger_nor_hide_rollback_detection(
     days: tuple[int, ...], pooled: Cluster, tmp_path: Path
 ) -> None:
     """`days` is the cluster time at each chunkserver start. 0 means that the timestamp file is corrupt."""
-    disk, file = pooled.disks[0], tmp_path / "metadata.json"
+    disk = pooled.disks[0]
+    file = tmp_path / "metadata.json"
     with ThreadPoolExecutor(1) as io:
         for day in days:
             if not day:

@@ -101,6 +101,7 @@ async def test_past_unreachability_does_not_trigger_leader_transfer() -> None:
     asked.clear()
     clock.advance(60)
     # Member 1 is reachable and leads again, but the last report still names member 2 as the leader.
-    away, leader = False, 2
+    away = False
+    leader = 2
     await caller.fence(8, 2, [(1, 1)], 8.0)
     assert asked == [("b:1", MessageType.FENCE), ("a:1", MessageType.FENCE)]

@@ -55,7 +55,8 @@ async def test_store_options_are_replaced_only_for_matching_filesystem(cluster: 
 
 
 async def test_restore_recovers_stores_that_were_added_after_the_backup(cluster: Any) -> None:
-    known, context = await with_metaservers(cluster), cluster.term.context
+    known = await with_metaservers(cluster)
+    context = cluster.term.context
     old = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
     two = StoreTable().with_store("/second")
     three = two.with_store("/third").encode()

@@ -31,7 +31,8 @@ async def test_registration_is_idempotent_and_requires_chunkserver_secret(cluste
     first = disk.id
     await disk.register()
     assert disk.id == first
-    secret, disk.secret = disk.secret, "wrong"
+    secret = disk.secret
+    disk.secret = "wrong"
     with pytest.raises(Unauthenticated) as caught:
         await disk.register()
     assert "identity file" in caught.value.todo
@@ -57,7 +58,8 @@ async def test_registration_can_be_retried_after_lost_reply(cluster: Cluster) ->
 
 async def test_chunkserver_address_changes_are_propagated(pooled: Cluster) -> None:
     one, two, _ = pooled.disks
-    one.address, two.address = two.address, "10.0.9.9:8200"
+    one.address = two.address
+    two.address = "10.0.9.9:8200"
     await one.beat()
     # The second chunkserver's old address now belongs to the first one.
     assert pooled.term.context.tables.address_of(two.id) == ""
@@ -198,7 +200,8 @@ async def test_leader_report_with_higher_term_wins(pooled: Cluster) -> None:
     key = min(pooled.groups)
     monitor = pooled.term.context.monitor
     leader = monitor.leaders[key].leader
-    new, stale = next(d for d in pooled.disks if d.id != leader), next(d for d in pooled.disks if d.id == leader)
+    new = next(d for d in pooled.disks if d.id != leader)
+    stale = next(d for d in pooled.disks if d.id == leader)
     new.replicas[key] = ReplicaReport(leader=True, term=5, epoch=1, voters=(1, 2, 3))
     await new.beat(full=False, obey=False)
     # The old leader still reports itself as the leader of term 1.

@@ -112,7 +112,8 @@ async def test_trash_needs_its_key_and_is_rotated(pooled: MiniCluster) -> None:
 async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster, wrong: dict[str, bytes]) -> None:
     use_keys(pooled, "k1")
     await create(pooled)
-    key, keys = await open_key(pooled), pooled.term.context.master_keys
+    key = await open_key(pooled)
+    keys = pooled.term.context.master_keys
     keys.update(Keyring(next(iter(wrong)), wrong))
     before = dict(pooled.pairs)
     await pooled.term.key_rotation.run_once()
@@ -131,7 +132,8 @@ async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster
 
 
 async def test_unreadable_keyring_still_opens_volumes_but_creates_none(pooled: MiniCluster, tmp_path: Path) -> None:
-    file, keys = tmp_path / "keys.json", pooled.term.context.master_keys
+    file = tmp_path / "keys.json"
+    keys = pooled.term.context.master_keys
     file.write_text(text := Keyring("k1", KEYS).encode())
     await keys.reload(file)
     await create(pooled)
@@ -199,7 +201,8 @@ async def test_leader_with_an_outdated_keyring_does_not_use_a_removed_key(pooled
 
 async def test_recreated_mount_gets_the_key_only_on_a_published_node(pooled: MiniCluster) -> None:
     use_keys(pooled, "k1")
-    term, context = pooled.term, pooled.term.context
+    term = pooled.term
+    context = pooled.term.context
     key = context.master_keys.create_data_key(context.tables, context.rng, 32, "a")
     record = FilesystemRecord(
         id=9, name="a", store="s3://b", prefix="a", partitions=(), status=pb.FILESYSTEM_STATUS_READY, data_key=key
@@ -224,7 +227,8 @@ async def test_wrong_keyring_does_not_take_over_a_rotation(pooled: MiniCluster, 
     """A keyring that was generated from an outdated copy is replaced again, and its active key is then gone."""
     use_keys(pooled, "k1")
     entry = await create(pooled)
-    key, context = await open_key(pooled), pooled.term.context
+    key = await open_key(pooled)
+    context = pooled.term.context
     wrapped = context.master_keys.create_data_key(context.tables, context.rng, 32, "a")
     await context.state.commit(
         FilesystemRecord(id=9, name="a", store="s3://b", prefix="a", partitions=(), data_key=wrapped)
@@ -254,7 +258,8 @@ async def test_keyring_from_an_outdated_copy_is_refused_although_nothing_needs_t
     await pooled.term.key_rotation.record_active_key()
     pooled.term.context.master_keys.update(Keyring(name, {"k1": KEYS["k1"], name: KEYS["k3"]}))
     await pooled.term.key_rotation.run_once()
-    health, doubt = pooled.words(), convert.key_uses(pooled.term.context).doubt
+    health = pooled.words()
+    doubt = convert.key_uses(pooled.term.context).doubt
     use_keys(pooled, "k1", "k2")
     assert await open_key(pooled) == key
     assert health == ("degraded", ["keyring_outdated"]) and doubt and pooled.words() == ("healthy", [])
@@ -276,7 +281,8 @@ async def test_data_keys_are_recovered_without_a_copy_of_the_removed_key(
 ) -> None:
     use_keys(pooled, *edits[0])
     await create(pooled)
-    key, context = await open_key(pooled), pooled.term.context
+    key = await open_key(pooled)
+    context = pooled.term.context
     wrapped = context.master_keys.wrap(context.tables, b"f" * 32, "a")
     await context.state.commit(
         FilesystemRecord(id=9, name="a", store="s3://b", prefix="a", partitions=(), data_key=wrapped)
@@ -328,7 +334,8 @@ async def test_failover_does_not_move_data_keys_back_to_a_replaced_key(pooled: M
 
 @pytest.mark.parametrize("wrong", [{"k1": KEYS["k1"]}, {"k2": bytes(32)}], ids=["reverted", "same-name"])
 async def test_backup_waits_for_a_key_that_the_mds_has_accepted(pooled: MiniCluster, wrong: dict[str, bytes]) -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     service.context.mds.admin.ListKeys.side_effect = lambda _: convert.key_uses(pooled.term.context)
     assert await service.back_up(volume), "an MDS without a keyring accepts any key"
     await rotate(pooled, "k1")
@@ -340,7 +347,8 @@ async def test_backup_waits_for_a_key_that_the_mds_has_accepted(pooled: MiniClus
         await pooled.term.key_rotation.run_once()
 
     await deploy(wrong)
-    run, before = service.begin(volume), set(service.bucket.objects)
+    run = service.begin(volume)
+    before = set(service.bucket.objects)
     with pytest.raises(Unavailable, match="does not accept"):
         await service.finish(run)
     assert set(service.bucket.objects) == before

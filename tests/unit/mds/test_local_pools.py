@@ -35,7 +35,8 @@ async def lose_last_disk(cluster: Any) -> None:
 
 
 async def test_local_pool_refuses_what_needs_several_nodes(pooled: Any) -> None:
-    pool, term = await add_local_pool(pooled), pooled.term
+    pool = await add_local_pool(pooled)
+    term = pooled.term
     assert (pool.replicas, pool.copysets) == (1, 4)
     with pytest.raises(FailedPrecondition, match="cannot have a disk on"):
         await pooled.add_disks(1, pool=POOL)
@@ -68,7 +69,8 @@ async def test_lost_disk_has_one_reason_that_names_its_claims(pooled: Any) -> No
 
 async def test_abandonment_resumes_after_a_failover_at_every_commit(pooled: Any) -> None:
     for step in itertools.count():
-        pool, term = await add_local_pool(pooled), pooled.term
+        pool = await add_local_pool(pooled)
+        term = pooled.term
         volume = (await term.namespace.create_volume("/a", GiB, pool=POOL)).id
         segment = SegmentRecord(volume=volume, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1] * 64))
         await term.context.state.commit(segment, SnapshotRecord(volume=volume, name="s", sn=1))
@@ -95,7 +97,8 @@ async def test_abandonment_resumes_after_a_failover_at_every_commit(pooled: Any)
 
 
 async def test_repeated_request_spares_a_later_pool_of_the_same_name(pooled: Any) -> None:
-    first, term = await add_local_pool(pooled), pooled.term
+    first = await add_local_pool(pooled)
+    term = pooled.term
     await lose_last_disk(pooled)
     await abandon_pool(term.context, term.namespace, POOL, first.id)
     second = await add_local_pool(pooled)
@@ -106,9 +109,11 @@ async def test_repeated_request_spares_a_later_pool_of_the_same_name(pooled: Any
 
 @pytest.mark.slow
 async def test_periodic_work_is_cheap_with_500_local_pools(pooled: Any) -> None:
-    term, context = pooled.term, pooled.term.context
+    term = pooled.term
+    context = pooled.term.context
     # The fake disks recompute all reports after each order.
-    sync, pooled.sync = pooled.sync, lambda: None
+    sync = pooled.sync
+    pooled.sync = lambda: None
     for node in range(500):
         await pooled.add_disks(1, pool=f"local@{node}")
         await term.topology.create_pool(f"local@{node}")

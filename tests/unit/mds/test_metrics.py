@@ -53,7 +53,8 @@ async def test_health_disks_and_copysets_follow_failures(pooled: Any) -> None:
 
 async def test_only_volumes_on_a_lost_disk_lose_redundancy(cluster: Any) -> None:
     await cluster.with_pool(disks=6, copysets=12)
-    tables, disk = cluster.term.context.tables, cluster.disks[0]
+    tables = cluster.term.context.tables
+    disk = cluster.disks[0]
     await create_claim(cluster, "affected", min(tables.copysets_of[disk.id]))
     await create_claim(cluster, "spared", min(tables.copysets.keys() - tables.copysets_of[disk.id]))
     cluster.lose(disk)

@@ -86,7 +86,8 @@ async def test_concurrent_creates_do_not_overcommit_capacity(pooled: Cluster) ->
 
 
 async def test_each_pool_provides_its_own_space_and_disks(pooled: Cluster) -> None:
-    single, namespace = await pooled.add_pool("single", copysets=6, replicas=1), pooled.term.namespace
+    single = await pooled.add_pool("single", copysets=6, replicas=1)
+    namespace = pooled.term.namespace
     await namespace.create_volume("/fits", 100 * GiB)
     with pytest.raises(NoSpace, match="pool default"):
         await namespace.create_volume("/over", GiB)

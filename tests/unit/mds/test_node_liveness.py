@@ -57,7 +57,8 @@ async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -
 
 
 async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenced(pooled: Cluster) -> None:
-    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    opened = await written(pooled, "/a", "n1")
+    term = pooled.term
     detector = OverloadDetector(pooled.clock.monotonic, term.allow_for_overload)
 
     async def serve(seconds: int, waits: list[float]) -> None:
@@ -77,7 +78,8 @@ async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenc
 
 
 async def test_lasting_overload_does_not_keep_a_dead_node_from_being_fenced(pooled: Cluster) -> None:
-    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    opened = await written(pooled, "/a", "n1")
+    term = pooled.term
     detector = OverloadDetector(pooled.clock.monotonic, term.allow_for_overload)
     for _ in range(MAX_STRETCH * 31):
         await pooled.beats()
@@ -88,7 +90,8 @@ async def test_lasting_overload_does_not_keep_a_dead_node_from_being_fenced(pool
 
 
 async def test_backlog_of_other_calls_does_not_keep_a_dead_node_from_being_fenced(pooled: Cluster) -> None:
-    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    opened = await written(pooled, "/a", "n1")
+    term = pooled.term
     detector = OverloadDetector(pooled.clock.monotonic, term.resume)
     for _ in range(31):
         await pooled.beats()
@@ -138,7 +141,8 @@ async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Clus
 
 async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cluster) -> None:
     """Its kubelet resumes staging when it returns, possibly with a certificate that has no node name."""
-    term, attachments = pooled.term, pooled.term.attachments
+    term = pooled.term
+    attachments = pooled.term.attachments
     await term.namespace.create_volume("/a", GiB)
     old = await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)
     term.node_liveness.holders()

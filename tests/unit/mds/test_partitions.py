@@ -34,7 +34,8 @@ def test_partitions_get_different_leaders_first_and_then_different_copysets() ->
 
 
 def test_scheduler_separates_the_leaders_of_one_file_system_and_then_rests() -> None:
-    leaders, own = dict(LEADERS), [(1, 0), (1, 1), (1, 2)]
+    leaders = dict(LEADERS)
+    own = [(1, 0), (1, 1), (1, 2)]
     nodes = {number: ChunkServerView(number, f"zone{number}") for number in (1, 2, 3)}
     for _ in range(2):
         steps = balance_with_partitions(ClusterView(nodes, {each.key: each for each in copysets(leaders)}), [own], 9)
@@ -72,7 +73,8 @@ async def test_reserved_partition_is_pending_until_its_activation(cluster: Any) 
 def test_restore_keeps_partitions_that_are_newer_than_the_backup(
     recorded: int, pending: int, found: tuple[int, ...], still_pending: int
 ) -> None:
-    tables, keys = Tables(), ((1, 7), (1, 5), (1, 6))
+    tables = Tables()
+    keys = ((1, 7), (1, 5), (1, 6))
     tables.put(
         FilesystemRecord(id=1, name="f", store="/s", prefix="p", partitions=keys[:recorded], pending_partitions=pending)
     )

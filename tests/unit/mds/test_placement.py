@@ -121,7 +121,10 @@ def test_copyset_that_had_no_room_is_used_again_once_it_has() -> None:
 
 
 def test_copyset_weight_is_set_by_fullest_member() -> None:
-    roomy, tight, allocated, full = Room(99, 99, 1), Room(10, 10, 2), Room(0, 40, 2), Room(0, 0, 1)
+    roomy = Room(99, 99, 1)
+    tight = Room(10, 10, 2)
+    allocated = Room(0, 40, 2)
+    full = Room(0, 0, 1)
     assert copyset_weights({(1, 1): [roomy, tight], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 5}
     # Thin-provisioned volumes can still allocate when all space is allocated.
     assert copyset_weights({(1, 1): [roomy, full], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 1, (1, 2): 20}

@@ -59,7 +59,8 @@ async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
 
 
 async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(pooled: Any) -> None:
-    pool, core = await pooled.add_pool("second"), pooled.term.context
+    pool = await pooled.add_pool("second")
+    core = pooled.term.context
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):
         await pooled.term.topology.create_pool("second", copysets=4)

@@ -127,7 +127,8 @@ async def test_pool_grows_unless_its_size_is_fixed(cluster: MiniCluster, kind: i
 @pytest.mark.parametrize("applied", [False, True])
 async def test_next_mds_completes_an_interrupted_growth(cluster: MiniCluster, applied: bool) -> None:
     await outgrown(cluster, added=27)
-    commit, calls = cluster.store.commit, []
+    commit = cluster.store.commit
+    calls = []
 
     async def second_fails(puts: dict[str, bytes], deletes: list[str]) -> None:
         calls.append(puts)

@@ -39,7 +39,8 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     await cluster.add_disks(4, capacity=900 * GiB, kind=META)
     assert len({disk.id for disk in cluster.disks}) == 8, "ids are raft's node ids: one counter"
     blocks, metas = ({d.id for d in cluster.disks if d.kind == kind} for kind in (BLOCK, META))
-    core, topology = cluster.term.context, cluster.term.topology
+    core = cluster.term.context
+    topology = cluster.term.topology
 
     await topology.create_pool("fs_meta", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):

@@ -96,7 +96,8 @@ class RestoreHarness:
     def allocate(self, key: tuple[int, int], chunks: Iterable[tuple[int, int]], *, written: bool = False) -> None:
         parts = self.copysets[key].segments
         for chunk, volume in chunks:
-            first, bit = chunk - chunk % 64, 1 << chunk % 64
+            first = chunk - chunk % 64
+            bit = 1 << chunk % 64
             if not (part := next((each for each in parts if each.first_chunk == first), None)):
                 parts.append(part := SegmentPart(volume, first, 0, 0))
             part.allocated |= bit
@@ -119,7 +120,8 @@ class RestoreHarness:
         return opened
 
     async def write(self, opened: OpenedVolume, index: int, *chunks: int) -> SegmentRecord:
-        volume, session = opened.entry.id, opened.session
+        volume = opened.entry.id
+        session = opened.session
         segment = await self.term.segments.allocate(
             volume, index * GiB, session=session.id, epoch=session.epoch, timeout=1
         )
@@ -129,7 +131,8 @@ class RestoreHarness:
 
     async def interrupt(self, work: Awaitable[None], after: int) -> None:
         """Run `work` and fail over to another MDS after `after` commits."""
-        usual, last = MemoryStore.commit, self.cluster.store.commits + after
+        usual = MemoryStore.commit
+        last = self.cluster.store.commits + after
 
         async def commit(store: MemoryStore, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
             store.leader = store.commits < last
@@ -187,7 +190,8 @@ async def test_live_writer_keeps_its_session_and_segments_after_restore(scene: R
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
     opened = await scene.opened("/a", node="n2")
-    written, unwritten = await scene.write(opened, 1, 5), await scene.write(opened, 2)
+    written = await scene.write(opened, 1, 5)
+    unwritten = await scene.write(opened, 2)
     await scene.restore(backup)
     assert scene.term.sessions.live_writers(opened.entry.id) == [opened.session]
     entry = (await scene.term.attachments.refresh(opened.entry.id, opened.session.id)).entry
@@ -216,7 +220,8 @@ async def test_failed_allocation_never_replaces_the_segment_that_the_writer_uses
     scene: RestoreHarness, with_data: str
 ) -> None:
     opened = await scene.opened("/a")
-    backup, segments = dict(scene.cluster.pairs), {}
+    backup = dict(scene.cluster.pairs)
+    segments = {}
     for name in ("older", "newer"):
         segments[name] = await scene.write(opened, 0, *[3] * (name == with_data))
         await scene.term.context.state.commit(delete=[segments[name]])
@@ -231,7 +236,8 @@ async def test_failed_allocation_never_replaces_the_segment_that_the_writer_uses
 
 
 async def test_facts_move_to_another_copyset_only_if_no_home_answers(scene: RestoreHarness) -> None:
-    backup, tables = dict(scene.cluster.pairs), scene.term.context.tables
+    backup = dict(scene.cluster.pairs)
+    tables = scene.term.context.tables
     volume = (await scene.opened("/a")).entry.id
     for home, node, homes in zip(tables.homes[volume].copysets, ("n2", "n3"), (2, 4), strict=True):
         scene.silent.add(home)
@@ -321,7 +327,8 @@ async def test_volumes_that_the_backup_lacks_come_back_and_their_ids_are_not_reu
 
 async def test_backup_that_is_newer_than_the_disks_gives_the_volumes_on_the_disks(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a", 2 * GiB)
-    segment, disks = await scene.write(opened, 0, 0), copy.deepcopy(scene.copysets)
+    segment = await scene.write(opened, 0, 0)
+    disks = copy.deepcopy(scene.copysets)
     await scene.write(await scene.opened("/a", node="n2"), 1, 0)
     later = await scene.opened("/later")
     scene.copysets = disks
@@ -342,7 +349,8 @@ async def test_segment_that_only_a_newer_backup_has_freed_keeps_its_data(scene: 
 async def test_search_for_a_home_is_short_while_a_large_pool_is_unavailable(
     scene: RestoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context, examined = scene.term.context, list[CopysetRecord]()
+    context = scene.term.context
+    examined = list[CopysetRecord]()
     volume = (await scene.term.namespace.create_volume("/a", GiB)).id
     for number in range(10, 8000):
         context.tables.put(CopysetRecord(pool=1, id=number, members=(1, 2, 3)))
@@ -357,7 +365,8 @@ async def test_skipped_copysets_fence_writers_and_cost_a_volume_its_path_only_wi
 ) -> None:
     backup = dict(scene.cluster.pairs)
     opened = await scene.opened("/a", 3 * GiB)
-    volume, segment = opened.entry.id, await scene.write(opened, 1, *range(64))
+    volume = opened.entry.id
+    segment = await scene.write(opened, 1, *range(64))
     scene.silent.update(scene.term.context.tables.homes[volume].copysets[:lost_homes])
     await scene.restore(backup, skip=True)
     entry = scene.term.namespace.find_volume("/a" if lost_homes == 1 else f"/lost+found/{volume}", 0)
@@ -486,7 +495,8 @@ async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene
 
 
 async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: RestoreHarness) -> None:
-    cluster, backup = scene.cluster, dict(scene.cluster.pairs)
+    cluster = scene.cluster
+    backup = dict(scene.cluster.pairs)
     for disk in cluster.disks[1:]:
         disk.up = False
     waiting = asyncio.create_task(scene.restore(backup))
@@ -504,15 +514,18 @@ async def hide_copyset(scene: RestoreHarness, *, disks_in_backup: bool = True) -
 
     All other copysets keep their quorum. Return the backup and the ID of the volume.
     """
-    cluster, state = scene.cluster, scene.term.context.state
+    cluster = scene.cluster
+    state = scene.term.context.state
     opened = await scene.opened("/a")
-    volume, backup = opened.entry.id, dict(cluster.pairs)
+    volume = opened.entry.id
+    backup = dict(cluster.pairs)
     await cluster.add_disks(3)
     if disks_in_backup:
         backup = dict(cluster.pairs)
     for number in (1, 2, 3):
         members = tuple(sorted({1, 2, 3, number + 3} - {number}))
-        cluster.groups[1, number], cluster.holders[1, number] = (2, members, members[0]), set(members)
+        cluster.groups[1, number] = (2, members, members[0])
+        cluster.holders[1, number] = set(members)
     cluster.sync()
     await state.commit(CopysetRecord(pool=1, id=9, members=(4, 5, 6)))
     await cluster.beats(3)
@@ -542,7 +555,8 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
         await asyncio.sleep(0.01)
     if disks == "one reports a failure":
         failed = scene.cluster.disks[5]
-        failed.state.disk, failed.replicas = DiskState.ERROR, {}
+        failed.state.disk = DiskState.ERROR
+        failed.replicas = {}
         await failed.beat(obey=False)
         await asyncio.sleep(0.3)
         assert not waiting.done()
@@ -555,8 +569,10 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
 async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a_running_one(
     scene: RestoreHarness, pool: str
 ) -> None:
-    cluster, state = scene.cluster, scene.term.context.state
-    volume, backup = (await scene.opened("/a")).entry.id, dict(cluster.pairs)
+    cluster = scene.cluster
+    state = scene.term.context.state
+    volume = (await scene.opened("/a")).entry.id
+    backup = dict(cluster.pairs)
     key, members = ((1, 9), (4, 5, 6)) if pool == "in the backup" else ((2, 9), (4,))
     await cluster.add_disks(len(members), pool="single" if pool == "added later" else "")
     if pool == "added later":
@@ -579,7 +595,8 @@ async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a
 
 
 async def test_restore_does_not_wait_for_chunkservers_that_were_added_and_retired(scene: RestoreHarness) -> None:
-    cluster, backup = scene.cluster, dict(scene.cluster.pairs)
+    cluster = scene.cluster
+    backup = dict(scene.cluster.pairs)
     await cluster.add_disks(3)
     await cluster.beats(int(cluster.config.heartbeat.grace))
     for disk in cluster.disks[3:]:
@@ -675,7 +692,8 @@ async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Restore
 
 @pytest.mark.parametrize("original", [(9, 1), (9, 9, 1, 2), (9, 1, 9, 2, 9, 3), (9, 1, 2, 3)])
 def test_restore_finds_the_latest_placement_after_any_series_of_losses(original: tuple[int, ...]) -> None:
-    first, facts = chunk_ids.first_chunk(1, 0), VolumeFacts(EntryRecord(id=7, parent=1, name="a"), "/a", [], [])
+    first = chunk_ids.first_chunk(1, 0)
+    facts = VolumeFacts(EntryRecord(id=7, parent=1, name="a"), "/a", [], [])
 
     def restore(generations: dict[tuple[int, int], int], lost: int | None) -> tuple[list[int], bool]:
         parts: dict[tuple[int, int], SegmentPart] = {}
@@ -724,7 +742,8 @@ def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
 
 
 async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: RestoreHarness) -> None:
-    cluster, leading = scene.cluster, asyncio.Event()
+    cluster = scene.cluster
+    leading = asyncio.Event()
     brief = {"heartbeat": cluster.config.heartbeat.model_copy(update={"grace": 0.01})}
     cluster.config = cluster.config.model_copy(update=brief)
     await scene.opened("/a")

@@ -354,7 +354,8 @@ async def test_unchanged_heartbeat_scans_no_copysets_and_gets_empty_reply() -> N
 async def test_run_in_parts_rebuilds_first_and_does_not_balance_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler_loop, "COPYSETS_PER_PART", 5)
     cluster, lost, draining, _ = await scrambled(1, 6, 5, 12)
-    tables, started = cluster.term.context.tables, list[Step]()
+    tables = cluster.term.context.tables
+    started = list[Step]()
     assert len(list(cluster.term.scheduler_loop.run_in_parts(started))) > 5
     damaged = {key for number in lost for key in tables.copysets_of[number]}
     assert {step.copyset for step in started[:10]} <= damaged
@@ -367,7 +368,8 @@ async def test_run_in_parts_rebuilds_first_and_does_not_balance_meanwhile(monkey
 async def test_run_in_parts_acts_on_changes_between_its_parts(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     monkeypatch.setattr(scheduler_loop, "COPYSETS_PER_PART", 5)
     cluster, lost, *_ = await scrambled(1, 6, 5, 12)
-    core, started = cluster.term.context, list[Step]()
+    core = cluster.term.context
+    started = list[Step]()
     parts = cluster.term.scheduler_loop.run_in_parts(started)
     while not started:
         next(parts)

@@ -27,7 +27,8 @@ SEGMENTS = st.builds(
 
 @given(st.lists(st.tuples(SEGMENTS, st.booleans())))
 def test_table_behaves_like_a_dictionary_of_records(changes: list[tuple[SegmentRecord, bool]]) -> None:
-    table, model = VolumeSegments(16), {}
+    table = VolumeSegments(16)
+    model = {}
     for record, removes in changes:
         if removes and record.index in model:
             table.remove(record.index)
@@ -41,7 +42,8 @@ def test_table_behaves_like_a_dictionary_of_records(changes: list[tuple[SegmentR
 
 
 def test_segments_give_the_garbage_collector_no_objects_to_visit() -> None:
-    tables, before = Tables(), len(gc.get_objects())
+    tables = Tables()
+    before = len(gc.get_objects())
     for index in range(20_000):
         copysets = pack_ids([index % 20] * 64)
         tables.put(SegmentRecord(volume=index % 10, index=index, pool=1, first_chunk=64 * index, copysets=copysets))

@@ -70,7 +70,8 @@ async def test_group_is_found_without_reading_other_volumes(pooled: MiniCluster,
         def items(self) -> Any:
             raise AssertionError("the snapshots of another volume were read")
 
-    snapshots, tables = pooled.term.snapshots, pooled.term.context.tables
+    snapshots = pooled.term.snapshots
+    tables = pooled.term.context.tables
     tables.snapshots[999] = Unread()
     taken = await take(pooled, volume, group=True)
     assert snapshots.select(group="s") == [taken]
@@ -90,7 +91,8 @@ async def test_failed_snapshot_is_withdrawn_by_the_next_leader(pooled: MiniClust
     pooled.disks[0].up = False
     with pytest.raises(Unavailable, match="/v@s"):
         await take(pooled, volume)
-    pooled.disks[0].up, pooled.frames = True, []
+    pooled.disks[0].up = True
+    pooled.frames = []
     term = await pooled.lead()
     await pooled.beats(2)
     await term.snapshot_cleaner.run_once()
@@ -145,7 +147,8 @@ async def test_object_store_is_not_rolled_back_and_its_label_is_not_cloned(poole
 
 
 async def test_rollback_needs_an_unused_volume_and_is_not_repeated(pooled: MiniCluster, volume: int) -> None:
-    snapshot, clones = await take(pooled, volume), pooled.term.clones
+    snapshot = await take(pooled, volume)
+    clones = pooled.term.clones
     done = await clones.rollback(volume, snapshot.sn, "first", 5)
     await open_writer(pooled, volume)
     assert (await clones.rollback(volume, snapshot.sn, "first", 5)).epoch == done.epoch
@@ -154,7 +157,8 @@ async def test_rollback_needs_an_unused_volume_and_is_not_repeated(pooled: MiniC
 
 
 async def test_purged_volume_keeps_its_chunks_until_its_last_snapshot_goes(pooled: MiniCluster, volume: int) -> None:
-    snapshot, term = await take(pooled, volume), pooled.term
+    snapshot = await take(pooled, volume)
+    term = pooled.term
     await term.namespace.delete("/v", 0, force=True, keep_snapshots=True)
     assert await term.garbage_collector.run_once() == 0
     assert term.snapshots.find("/v", 0, 0, "s") == snapshot and term.context.provisioned_bytes("default") == GiB

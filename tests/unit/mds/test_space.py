@@ -527,9 +527,12 @@ async def test_forged_snapshot_number_is_adopted_unless_layers_pile_up(pool: Poo
 
 
 async def test_accounts_that_are_kept_up_to_date_equal_new_ones(pool: Pool) -> None:
-    rng, context, names = random.Random(1), pool.term.context, []
+    rng = random.Random(1)
+    context = pool.term.context
+    names = []
     for step in range(150):
-        name, action = rng.choice(names or ["a-0"]), rng.randrange(8) if names else 0
+        name = rng.choice(names or ["a-0"])
+        action = rng.randrange(8) if names else 0
         snapshots = pool.term.snapshots.select()
         with suppress(CurveError):
             if action == 0:
@@ -550,7 +553,8 @@ async def test_accounts_that_are_kept_up_to_date_equal_new_ones(pool: Pool) -> N
                 await pool.term.namespace.recover(f"/{name}", 0, target_path="")
         await pool.trash()
         await pool.term.meter.measure_all()
-        changed, fresh = pool.tables.changed_volumes, SpaceLedger(pool.tables)
+        changed = pool.tables.changed_volumes
+        fresh = SpaceLedger(pool.tables)
         pool.tables.changed_volumes = changed
         for entry in pool.tables.entries.values():
             fresh.record(entry, context.ledger.usage(entry.id) or VolumeUsage())

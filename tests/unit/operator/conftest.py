@@ -106,7 +106,8 @@ class World:
 
     def step(self) -> Plan:
         """Run one reconcile: compute the plan and apply it."""
-        settings, observed = self.settings, self.observed()
+        settings = self.settings
+        observed = self.observed()
         plan, where = make_plan(settings, observed, self.now)
         self.carry_out(plan)
         status = build_status(settings, observed, plan, where, self.now)

@@ -92,8 +92,10 @@ class FakeEtcd:
         world = self.world
         world.later(seconds=seconds)
         self._kubelets()
-        settings, observed = world.settings, self.observed()
-        here, self.plan = PlanContext(settings, observed, place_daemons(settings, observed), world.now), Plan()
+        settings = world.settings
+        observed = self.observed()
+        here = PlanContext(settings, observed, place_daemons(settings, observed), world.now)
+        self.plan = Plan()
         if self.budgets:
             plan_objects(self.plan, etcd.objects(here), observed.get)
             plan_budget(here, self.plan)

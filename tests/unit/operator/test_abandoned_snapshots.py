@@ -15,7 +15,8 @@ from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconc
 from curve_storage.errors import Aborted, Unavailable
 
 NEVER_EXPIRE = "operator.curve.io/never-expire"
-CONTENT, SNAPSHOT = "VolumeSnapshotContent", "VolumeSnapshot"
+CONTENT = "VolumeSnapshotContent"
+SNAPSHOT = "VolumeSnapshot"
 CLASSES = {
     "backup": {reconcile.ANNOTATION_DELETE_EXPIRED: "true"},
     "brief": {reconcile.ANNOTATION_DELETE_EXPIRED: "true", reconcile.ANNOTATION_MINIMUM_DAYS: "0"},
@@ -111,7 +112,8 @@ class Kubernetes:
 
     async def patch(self, _api: str, kind: str, name: str, _namespace: str, body: Any) -> None:
         item = self.objects[kind][name.removeprefix("snapcontent-")]
-        metadata, changes = item["metadata"], body["metadata"]
+        metadata = item["metadata"]
+        changes = body["metadata"]
         if changes.get("resourceVersion") not in (None, metadata.get("resourceVersion")):
             raise Aborted("the object has been modified")
         for field in ("annotations", "labels"):
@@ -280,7 +282,8 @@ async def test_backup_stays_while_another_content_refers_to_it() -> None:
 
 async def test_sweep_needs_little_memory_for_the_snapshots_of_existing_claims() -> None:
     site = Kubernetes()
-    snapshot, content = site.objects[SNAPSHOT][site.first], site.objects[CONTENT][site.first]
+    snapshot = site.objects[SNAPSHOT][site.first]
+    content = site.objects[CONTENT][site.first]
     for uid in map(str, range(5000)):
         site.objects[SNAPSHOT][uid] = {"metadata": snapshot["metadata"] | {"uid": uid}}
         site.objects[CONTENT][uid] = copy.deepcopy(content)
@@ -353,7 +356,8 @@ async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(mome
 async def test_backup_that_seemed_to_have_failed_but_is_complete_stays_as_an_abandoned_one(moment: str) -> None:
     site = await surplus_backup()
     site.set_failed(site.first)
-    status, get = site.objects[CONTENT][site.first]["status"], site.get
+    status = site.objects[CONTENT][site.first]["status"]
+    get = site.get
     status["readyToUse"] = moment == "before the round"
     await site.run_schedule()
     status["readyToUse"] = moment != "during the sweep"
@@ -379,8 +383,10 @@ async def test_tenant_cannot_shorten_the_minimum_age_with_another_class(own_clas
 @pytest.mark.parametrize("takes_effect", [False, True])
 @pytest.mark.parametrize("step", range(4))
 async def test_expiry_that_is_interrupted_at_any_step_ends_later(step: int, takes_effect: bool) -> None:
-    site, steps = await surplus_backup(), iter(range(1000))
-    site.schedule["status"], site.broken = {"observedGeneration": 1}, "one request"
+    site = await surplus_backup()
+    steps = iter(range(1000))
+    site.schedule["status"] = {"observedGeneration": 1}
+    site.broken = "one request"
 
     def interrupted(change: Any) -> Any:
         async def call(*arguments: Any) -> None:
@@ -443,7 +449,8 @@ async def test_generation_is_observed_only_when_the_raised_days_are_recorded(req
     site.schedule["metadata"]["generation"] = 2
     site.schedule["spec"]["keepDeletedDays"] = 90
     kube: Any = site
-    working, api = getattr(site, request_name), AsyncMock()
+    working = getattr(site, request_name)
+    api = AsyncMock()
     volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
     failing = AsyncMock(side_effect=Unavailable("the API server does not answer"))
     for request, generation in ((failing, 1), (working, 2)):

@@ -16,7 +16,8 @@ from curve_operator.model.etcd_status import EtcdView, MemberStatus, ReportedMem
 
 async def test_membership_change_is_retried_on_another_member() -> None:
     asked: list[str] = []
-    servers, answers = [], {}
+    servers = []
+    answers = {}
     for name in "abc":
 
         async def add(request: bytes, context: Any, name: str = name) -> bytes:

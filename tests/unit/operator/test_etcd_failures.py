@@ -36,7 +36,8 @@ def test_data_from_previous_etcd_cluster_is_kept(start: Any, spec: Any) -> None:
     etcd.world.objects.clear()
     etcd.members[A] = replace(etcd.members[A], started=False)
     etcd.foreign.add(A)
-    status, etcd.world.resource["status"] = etcd.world.resource["status"], {}
+    status = etcd.world.resource["status"]
+    etcd.world.resource["status"] = {}
     etcd.run(3)
     # Simulate that the empty cluster has created a pool on new disks.
     etcd.world.resource["status"] = status
@@ -53,7 +54,8 @@ def test_data_of_annotated_member_unknown_to_etcd_is_kept(start: Any) -> None:
     etcd.data.add("demo-etcd-x")
     named = "etcd-a=n0,etcd-b=n1,etcd-c=n2,etcd-x=n0"
     etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: named}
-    status, etcd.world.resource["status"] = etcd.world.resource["status"], {}
+    status = etcd.world.resource["status"]
+    etcd.world.resource["status"] = {}
     etcd.run(3)
     etcd.world.resource["status"] = status
     etcd.run(8)
@@ -66,9 +68,11 @@ def test_resource_restored_without_status_or_statefulsets_finds_its_etcd_members
     for name in (B, C):
         etcd.empty(name)
         etcd.run(12)
-    members, world = set(etcd.members), etcd.world
+    members = set(etcd.members)
+    world = etcd.world
     world.objects = {key: item for key, item in world.objects.items() if key[0] == "ConfigMap"}
-    world.pods, world.resource["status"] = [], {}
+    world.pods = []
+    world.resource["status"] = {}
     etcd.run(4)
     assert etcd.foundings == 1 and etcd.running == members
 
@@ -88,7 +92,8 @@ def test_working_members_on_nodes_with_stopped_kubelets_are_not_removed_together
 
 def test_member_with_dead_kubelet_stays_until_dead_member_is_replaced(start: Any) -> None:
     etcd = start()
-    etcd.unheard, etcd.forgotten = {"n1"}, {B}
+    etcd.unheard = {"n1"}
+    etcd.forgotten = {B}
     for node in ("n1", "n2"):
         etcd.set_node(node, ready=False)
     etcd.run(30, 120)
@@ -122,11 +127,15 @@ def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start
     for name in (B, C):
         etcd.empty(name)
         etcd.run(12)
-    world, members = etcd.world, dict(etcd.members)
+    world = etcd.world
+    members = dict(etcd.members)
     named = ",".join(f"{name.removeprefix('demo-')}={etcd.node_of(name)}" for name in members)
-    world.objects, world.pods, world.resource["status"] = {}, [], {}
+    world.objects = {}
+    world.pods = []
+    world.resource["status"] = {}
     world.mds = MdsView(cluster_id="empty", lost=True)
-    etcd.members, etcd.foreign = {}, set(members)
+    etcd.members = {}
+    etcd.foreign = set(members)
     etcd.run(15, 120)
     assert etcd.foundings == 2 and etcd.data >= set(members)
     assert names.ANNOTATION_ETCD_MEMBERS in etcd.plan.waiting[0] and "/curve-demo/etcd-*/" in etcd.plan.waiting[0]
@@ -134,7 +143,9 @@ def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: named}
     etcd.run(2)
     assert not etcd.running
-    etcd.members, etcd.foreign, world.mds = members, empty, NO_MDS
+    etcd.members = members
+    etcd.foreign = empty
+    world.mds = NO_MDS
     etcd.run(4)
     assert etcd.running == set(members) and etcd.foundings == 2
     assert {each.name for each in load_or_rebuild(world.settings, etcd.observed()).former if each.kept} == empty
@@ -164,13 +175,16 @@ def test_stale_members_annotation_does_not_bring_back_replaced_members(start: An
     world = etcd.world
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n0,etcd-b=n1,etcd-c=n2"}
     world.objects.clear()
-    status, world.resource["status"] = world.resource["status"], {}
+    status = world.resource["status"]
+    world.resource["status"] = {}
     etcd.run(3)
     world.resource["status"] = status
     for name in (B, C):
         etcd.empty(name)
         etcd.run(12)
     world.objects = {key: item for key, item in world.objects.items() if key[0] == "ConfigMap"}
-    world.pods, world.resource["status"], world.mds = [], {}, NO_MDS
+    world.pods = []
+    world.resource["status"] = {}
+    world.mds = NO_MDS
     etcd.run(4)
     assert etcd.running == set(etcd.members)

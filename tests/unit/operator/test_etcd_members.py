@@ -27,7 +27,8 @@ CLAIMS: dict[str, Any] = {"volumeClaim": {}}
 
 @pytest.fixture
 def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    render, rendered = role.workload, {}
+    render = role.workload
+    rendered = {}
 
     def once(settings: Any, name: str, node: str, *more: str) -> Any:
         """Render each workload only once, because rendering takes most of the time of a reconcile."""
@@ -224,7 +225,8 @@ def test_only_healthy_fragmented_etcd_is_defragmented(start: Any) -> None:
 @pytest.mark.parametrize("used", [6 * GiB, 8 * GiB])
 def test_nospace_alarm_is_disarmed_only_if_defragmentation_frees_space(start: Any, used: int) -> None:
     etcd = start()
-    etcd.sizes, etcd.alarms = dict.fromkeys(etcd.members, (8 * GiB, used)), {(1, NOSPACE)}
+    etcd.sizes = dict.fromkeys(etcd.members, (8 * GiB, used))
+    etcd.alarms = {(1, NOSPACE)}
     etcd.run(12)
     if used < 8 * GiB:
         assert steps(etcd) == ["defragment"] * 3 + ["disarm"]
@@ -271,7 +273,9 @@ def test_random_faults_and_operator_crashes_lose_neither_quorum_nor_data(start: 
     etcd = start(dice.choice((1, 3, 6)), count=dice.choice((1, 3, 5)), replaceAfter=60, **({} if seed % 4 else CLAIMS))
     world = etcd.world
     for _ in range(120):
-        node, member, fault = dice.choice(world.nodes).name, dice.choice(list(etcd.members)), dice.randrange(30)
+        node = dice.choice(world.nodes).name
+        member = dice.choice(list(etcd.members))
+        fault = dice.randrange(30)
         if fault == 0 and etcd.safe_without(member) and etcd.members[member].started:
             etcd.empty(member)
         elif fault == 1:
@@ -298,7 +302,8 @@ def test_random_faults_and_operator_crashes_lose_neither_quorum_nor_data(start: 
         etcd.run(4, 900)
         if not etcd.plan.actions and not etcd.plan.waiting:
             break
-    count, wanted = world.settings.etcd.count, {each.name for each in world.nodes} & set(world.settings.nodes)
+    count = world.settings.etcd.count
+    wanted = {each.name for each in world.nodes} & set(world.settings.nodes)
     assert etcd.running == etcd.data == set(etcd.voters) and len(etcd.members) == count
     assert not etcd.plan.actions and not etcd.plan.waiting
     assert not seed % 4 or (set(etcd.nodes()) <= wanted and len(set(etcd.nodes())) == min(count, len(wanted)))

@@ -30,7 +30,8 @@ def reconcile(world: Any) -> list[tuple[str, str]]:
 
 def test_mds_leader_change_produces_one_warning_and_one_recovery(world: Any) -> None:
     world.settle()
-    serving, world.mds = world.mds, replace(NO_MDS, error="the new leader is not ready")
+    serving = world.mds
+    world.mds = replace(NO_MDS, error="the new leader is not ready")
     assert reconcile(world) == [("Warning", "ClusterUnavailable")]
     assert world.status().phase == "Unavailable" and "the new leader is not ready" in world.status().message
     assert reconcile(world) == []
@@ -112,7 +113,8 @@ def test_file_system_with_an_unreachable_cluster_produces_one_warning_and_one_re
     place.step()
     events = []
     for reported in (ReportedState(error="the MDS is unreachable"), ready):
-        before, place.answers = place.status.model_dump(mode="json", by_alias=True), reported
+        before = place.status.model_dump(mode="json", by_alias=True)
+        place.answers = reported
         place.step()
         events += [(event.type, event.reason) for event in transitions(before, place.status)]
     assert events == [("Warning", "ClusterUnavailable"), ("Normal", "FilesystemHealthy")]

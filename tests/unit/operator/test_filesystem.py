@@ -102,7 +102,8 @@ def test_partitions_follow_the_metaservers_or_the_spec_and_are_never_removed(mad
 
 
 def test_usage_change_does_not_trigger_reconcile() -> None:
-    news, metadata = FilesystemEventFilter(), {"uid": "u", "generation": 1}
+    news = FilesystemEventFilter()
+    metadata = {"uid": "u", "generation": 1}
     assert news({"metadata": metadata}, deleted=False)
     assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
     more = {"status": {"inUse": "it holds 2 files", "usedBytes": 9}}
@@ -158,7 +159,8 @@ class TestDeletion:
     def test_filesystem_deletion_blockers_are_reported(
         self, made: FilesystemHarness, answers: ReportedState, volumes: tuple[str, ...], words: str
     ) -> None:
-        made.answers, made.volumes = answers, volumes
+        made.answers = answers
+        made.volumes = volumes
         made.delete()
         made.now = START + timedelta(days=1)
         plan = made.step()

@@ -107,7 +107,9 @@ async def test_namespace_with_many_schedules_delays_only_its_own(monkeypatch: py
 @pytest.mark.parametrize("flooded", ["volumesnapshots", "persistentvolumeclaims", "curvesnapshotschedules"])
 async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None:
     """The objects have 150 MiB. A quarter of a MiB is Kubernetes' limit on annotations, and a spec may be larger."""
-    count, huge, statuses = 300, "x" * (256 * KiB), []
+    count = 300
+    huge = "x" * (256 * KiB)
+    statuses = []
 
     def build(plural: str, number: int) -> Any:
         text = huge if plural == flooded and number else "small"
@@ -124,7 +126,8 @@ async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None
             statuses.append((await request.json()).get("status"))
         if "limit" not in request.query:
             return web.json_response({"metadata": {}, "driver": "block"})
-        plural, start = request.url.name, int(request.query.get("continue", 0))
+        plural = request.url.name
+        start = int(request.query.get("continue", 0))
         total = count if plural == flooded else int(plural == "curvesnapshotschedules")
         end = min(total, start + int(request.query["limit"]))
         await (response := web.StreamResponse(headers={"Content-Type": "application/json"})).prepare(request)
@@ -136,7 +139,8 @@ async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None
         return response
 
     async with test_utils.RawTestServer(answer) as server:
-        api, now = RestClient(without_tls(server.port)), datetime(2027, 1, 1, tzinfo=UTC)
+        api = RestClient(without_tls(server.port))
+        now = datetime(2027, 1, 1, tzinfo=UTC)
         tracemalloc.start()
         try:
             await reconcile.reconcile_all(KubeClient(api), now)
@@ -156,12 +160,14 @@ async def test_access_reviews_for_many_namespaces_do_not_delay_an_administrator(
 
     async def create(review: Any) -> Any:
         await asyncio.sleep(0)
-        user, namespace = review["spec"]["user"], review["spec"]["resourceAttributes"]["namespace"]
+        user = review["spec"]["user"]
+        namespace = review["spec"]["resourceAttributes"]["namespace"]
         reviewed.append(user)
         return {"status": {"allowed": user == "admin" or namespace == "7"}}
 
     kube: Any = SimpleNamespace(create=create)
-    access, namespaces = KubernetesAccess(kube, ClusterReference("system", "curve")), list(map(str, range(1000)))
+    access = KubernetesAccess(kube, ClusterReference("system", "curve"))
+    namespaces = list(map(str, range(1000)))
     tenant = asyncio.create_task(access.find_scope(User("tenant"), namespaces))
     while len(reviewed) < 5:
         await asyncio.sleep(0)

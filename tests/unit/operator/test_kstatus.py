@@ -15,7 +15,8 @@ from curve_storage.errors import PermissionDenied
 
 def told(world: Any, error: Exception | None = None) -> str:
     """Run one reconcile and return which of the two conditions is True, if any."""
-    settings, observed = world.settings, world.observed()
+    settings = world.settings
+    observed = world.observed()
     plan, where = make_plan(settings, observed, world.now)
     world.carry_out(plan)
     made = build_status(settings, observed, plan, where, world.now)

@@ -48,7 +48,8 @@ def change_pool(world: World, number: int, **fields: int) -> None:
     """Change a node's local pool in the MDS, or delete it if no field is given."""
     name = f"local@n{number}"
     pools = [replace(p, **fields) if p.name == name else p for p in world.mds.pools if fields or p.name != name]
-    total, healthy = sum(p.copysets for p in pools), sum(p.copysets_healthy for p in pools)
+    total = sum(p.copysets for p in pools)
+    healthy = sum(p.copysets_healthy for p in pools)
     world.mds = replace(
         world.mds, pools=tuple(pools), copysets=total, copysets_healthy=healthy, copysets_available=healthy
     )
@@ -195,14 +196,16 @@ def test_disk_is_drained_if_another_on_its_node_has_room(world: World, capacity:
     change_pool(world, 0, used=100)
     world.resource["spec"]["storage"]["nodes"][0]["directories"] = [{**DISK, "path": "/new"}]
     world.run(*applied(world.step()))
-    old, address = world.mds.chunkservers, f"{world.pods[-1]['status']['podIP']}:8200"
+    old = world.mds.chunkservers
+    address = f"{world.pods[-1]['status']['podIP']}:8200"
     world.mds = replace(world.mds, chunkservers=(*old, replace(old[0], id=9, address=address, capacity=capacity)))
     assert [each.id for each in removal_actions(world)] == ([1] if capacity > 100 else [])
 
 
 def test_crashing_pod_is_recreated_only_after_its_disk_is_abandoned(world: World) -> None:
     set_running(world, LOCAL[0], False)
-    pod, state = world.pods[-1], {"waiting": {"reason": "CrashLoopBackOff"}}
+    pod = world.pods[-1]
+    state = {"waiting": {"reason": "CrashLoopBackOff"}}
     pod["status"]["containerStatuses"] = [{"name": "chunkserver", "restartCount": 9, "state": state}]
     assert not world.step().actions
     change_pool(world, 0)

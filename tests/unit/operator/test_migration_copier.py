@@ -16,7 +16,8 @@ from curve_storage.units import MiB
 
 
 def test_verification_truncates_exactly_the_copies_that_differ(tmp_path: Path) -> None:
-    source, target = tmp_path / "source", tmp_path / "target"
+    source = tmp_path / "source"
+    target = tmp_path / "target"
     (source / "directory").mkdir(parents=True)
     for name in ("good", "directory/bad"):
         (source / name).write_bytes(bytes(2 * MiB))
@@ -40,7 +41,8 @@ def test_directory_without_files_is_refused_if_it_may_be_on_the_wrong_node(tmp_p
 
 
 def test_device_that_is_too_small_is_not_written(tmp_path: Path) -> None:
-    source, target = tmp_path / "source", tmp_path / "target"
+    source = tmp_path / "source"
+    target = tmp_path / "target"
     source.write_bytes(b"ab")
     target.write_bytes(b"x")
     with pytest.raises(NoSpace, match="larger --size"):

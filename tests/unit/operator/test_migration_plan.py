@@ -29,7 +29,8 @@ Object = dict[str, Any]
 MOVE = Request("shop", "data", "curve-system", to_class="block", pod_spec={"containers": [{"image": "curve"}]})
 BACK = replace(MOVE, to_class="", back_to="old")
 CLASSES = {name: {"provisioner": name} for name in ("block", "fs", "nfs", "other")}
-CLAIM, VOLUME = "PersistentVolumeClaim", "PersistentVolume"
+CLAIM = "PersistentVolumeClaim"
+VOLUME = "PersistentVolume"
 OWNERS = [{"kind": "StatefulSet", "name": "web", "uid": "1"}]
 
 
@@ -136,7 +137,8 @@ class Kubernetes:
         self.stored.setdefault(name, 0)
 
     def _bind(self, claim: Object) -> None:
-        name, uid = name_of(claim), claim["metadata"]["uid"]
+        name = name_of(claim)
+        uid = claim["metadata"]["uid"]
         accepted = (uid, None) if phase_of(claim) == "Pending" else (uid,)
         for volume in self.of_kind(VOLUME):
             reference = volume["spec"].get("claimRef", {"name": ""})
@@ -209,7 +211,9 @@ class Command:
     """One run of the command."""
 
     def __init__(self, cluster: Kubernetes, request: Request) -> None:
-        self._cluster, self._request, self._is_new = cluster, request, True
+        self._cluster = cluster
+        self._request = request
+        self._is_new = True
 
     def choose(self) -> Step:
         observed = self._cluster.observe()
@@ -270,12 +274,14 @@ def test_migration_that_is_interrupted_after_any_step_can_be_taken_back(steps: i
 
 @pytest.mark.parametrize("seed", range(24))
 def test_no_write_is_lost_among_concurrent_commands_pods_and_a_controller_that_creates_the_claim(seed: int) -> None:
-    chance, cluster = random.Random(seed), Kubernetes()
+    chance = random.Random(seed)
+    cluster = Kubernetes()
     cluster.waits_for_consumer = seed % 3 == 0
     commands = [Command(cluster, MOVE) for _ in range(3)]
     delayed: dict[int, Step] = {}
     for _ in range(500):
-        number, draw = chance.randrange(len(commands)), chance.random()
+        number = chance.randrange(len(commands))
+        draw = chance.random()
         if draw < 0.5:
             cluster.reconcile(chance.choice(list(cluster.objects)))
         elif draw < 0.53:
@@ -699,7 +705,8 @@ def diagnose(cluster: Kubernetes) -> set[str]:
 
 
 def test_doctor_tells_a_migration_from_a_missing_volume() -> None:
-    cluster, codes = Kubernetes(), set()
+    cluster = Kubernetes()
+    codes = set()
     assert Command(cluster, MOVE).run(until=lambda: codes.update(diagnose(cluster)))
     assert "claim_migrating" in codes and "volume_missing" not in codes
     del cluster.objects[cluster.claim["spec"]["volumeName"]]

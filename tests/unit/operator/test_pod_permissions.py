@@ -15,7 +15,8 @@ def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
     """Map each role to the extra privileges of its pods."""
     found: dict[str, set[str]] = {}
     for pod in (pod_of(item) for item in items if "template" in item.get("spec", {})):
-        spec, has = pod["spec"], found.setdefault(role_of(pod), set())
+        spec = pod["spec"]
+        has = found.setdefault(role_of(pod), set())
         has |= {key for key in ("hostPID", "hostIPC", "hostNetwork") if spec.get(key)}
         has |= {"token"} if spec.get("automountServiceAccountToken", True) else set()
         has |= {

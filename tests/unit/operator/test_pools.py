@@ -12,7 +12,8 @@ from curve_operator.model.observed import MdsView, PoolView
 from tests.unit.operator.plan_view import applied
 
 POOLS = tuple(PoolView(name, 3, 24, 24, 3 << 40, 0) for name in ("default", "hdd"))
-SSD, HDD = {"path": "/ssd"}, {"path": "/hdd", "pool": "hdd"}
+SSD = {"path": "/ssd"}
+HDD = {"path": "/hdd", "pool": "hdd"}
 
 
 def spec(*directories: Any, **pools: int) -> dict[str, Any]:

@@ -51,7 +51,8 @@ def at(second: int) -> datetime:
 
 
 def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    rows, request = [backup("a/db", 1), backup("a/db", 2)], restore.Request("a", to="copy")
+    rows = [backup("a/db", 1), backup("a/db", 2)]
+    request = restore.Request("a", to="copy")
     pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
     monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": pending})
     kubectl: Any = SimpleNamespace(options=(), get=lambda _: [{"metadata": {"name": "fast"}, "provisioner": "block"}])
@@ -116,7 +117,8 @@ def test_shared_claim_has_room_for_its_files(quota: int, used: int, storage: str
 
 def test_stored_manifest_cannot_add_a_kind_or_a_field() -> None:
     row = backup("a/db", 1)
-    expected, manifest = built(row), json.loads(row["labels"][MANIFEST_LABEL])
+    expected = built(row)
+    manifest = json.loads(row["labels"][MANIFEST_LABEL])
     manifest.update(kind="ClusterRoleBinding", apiVersion="rbac.authorization.k8s.io/v1", roleRef={"name": "admin"})
     manifest["metadata"].update(finalizers=["x"], ownerReferences=[{}])
     manifest["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] = "privileged"

@@ -40,7 +40,8 @@ def handshake(authority: tls.Authority, server: tls.KeyPair, client: tls.KeyPair
         context.load_verify_locations(cafile=str(ca))
         context.load_cert_chain(str(cert), str(key))
         contexts.append(context)
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     one = contexts[0].wrap_bio(to_server, to_client, server_side=True)
     two = contexts[1].wrap_bio(to_client, to_server, server_hostname=name)
     pending = [two, one]

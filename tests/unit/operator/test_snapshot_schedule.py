@@ -150,7 +150,8 @@ class Site:
     """An hourly schedule whose plans are carried out. `pvcs` has the PersistentVolume of each PVC."""
 
     def __init__(self, minimum_days: int = 0, **spec: Any) -> None:
-        self.now, self.pvcs = at(night(1)), {"data": "good"}
+        self.now = at(night(1))
+        self.pvcs = {"data": "good"}
         self.items: dict[str, Any] = {}
         self._classes = {"c": SnapshotClass(minimum_days, local=not minimum_days)}
         metadata = {"name": "hourly", "namespace": "shop", "creationTimestamp": night(1), "annotations": {}}

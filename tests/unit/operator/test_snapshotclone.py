@@ -121,7 +121,8 @@ def test_evicted_pod_of_a_failed_node_is_removed_so_that_it_is_replaced(world: A
         return [(each.name, each.force) for each in plan.actions if isinstance(each, Delete)]
 
     world.settle()
-    template, node = world.objects["StatefulSet", NAME]["spec"]["template"], world.nodes[0]
+    template = world.objects["StatefulSet", NAME]["spec"]["template"]
+    node = world.nodes[0]
     assert template["spec"]["tolerations"][0]["tolerationSeconds"] == 30
     metadata = {**template["metadata"], "name": "evicted", "deletionTimestamp": world.now.isoformat()}
     world.pods.append({"metadata": metadata, "spec": {"nodeName": node.name}})

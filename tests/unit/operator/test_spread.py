@@ -71,7 +71,8 @@ class Cluster:
         world.run_deployments()
         views = {view.id: view for view in world.mds.chunkservers}
         for name in [name for kind, name in world.objects if kind == "StatefulSet"]:
-            item, fresh = world.objects["StatefulSet", name], self._restarts(name)
+            item = world.objects["StatefulSet", name]
+            fresh = self._restarts(name)
             self._started[name] = item["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]
             role = item["metadata"]["labels"][names.LABEL_COMPONENT]
             if not fresh:
@@ -81,7 +82,8 @@ class Cluster:
             if role in ("chunkserver", "metaserver"):
                 number = next((n for n, each in self.daemons.items() if each == name), len(self.daemons) + 1)
                 node = item["metadata"]["annotations"][names.ANNOTATION_NODE]
-                self.daemons[number], self.nodes[number] = name, node
+                self.daemons[number] = name
+                self.nodes[number] = node
                 config = world.observed().configuration(name, role)
                 views[number] = ChunkserverView(
                     number, f"{world.pods[-1]['status']['podIP']}:1", config["server"], config["zone"],
@@ -112,7 +114,8 @@ class Cluster:
         return ClusterView(nodes, dict(self.groups))
 
     def _schedule(self) -> bool:
-        world, view = self.world, self._view()
+        world = self.world
+        view = self._view()
         steps = [*drain(view), *spread(view), *balance(view, 0.05)]
         for step in steps:
             group = self.groups[step.copyset]
@@ -164,7 +167,8 @@ def started(make_world: Any, wanted: Any, nodes: int = 1) -> Cluster:
 def test_every_replica_ends_up_on_a_separate_node(make_world: Any, others: Any, arrivals: list[list[str]]) -> None:
     """Meanwhile, no copyset may span fewer nodes than before or have two members down."""
     cluster = started(make_world, spec(others=others))
-    world, first = cluster.world, cluster.world.chunkservers()
+    world = cluster.world
+    first = cluster.world.chunkservers()
     assert (world.status().health, cluster.said()[0]) == ("Healthy", "TooFewNodes")
     for nodes in arrivals:
         world.nodes.extend(Node(name, {}) for name in nodes)

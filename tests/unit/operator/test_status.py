@@ -81,10 +81,8 @@ def test_missing_etcd_or_mds_member_degrades_cluster(world: Any) -> None:
     pod["status"]["conditions"].append({"type": "ContainersReady", "status": "True"})
     world.step()
     assert world.status().health == "Healthy", "it runs, and Kubernetes has only forgotten that"
-    nodes, world.nodes = (
-        world.nodes,
-        [replace(node, ready=node.name != pod["spec"]["nodeName"]) for node in world.nodes],
-    )
+    nodes = world.nodes
+    world.nodes = [replace(node, ready=node.name != pod["spec"]["nodeName"]) for node in world.nodes]
     world.step()
     assert world.status().health == "Degraded", "that is the last word of a node that is lost"
     world.nodes = nodes

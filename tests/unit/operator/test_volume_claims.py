@@ -96,7 +96,8 @@ def test_claim_is_deleted_only_after_retirement(four: Any) -> None:
     four.change(2, copysets=0)
     assert rounds(four) == []
     four.retire(2)
-    known, four.mds = four.mds, NO_MDS
+    known = four.mds
+    four.mds = NO_MDS
     assert rounds(four) == []
     four.mds = known
     assert rounds(four) == [

@@ -185,8 +185,10 @@ def test_a_cluster_token_signed_while_the_clock_was_wrong_is_replaced() -> None:
         def wall(self) -> float:
             return super().wall() + self.ahead
 
-    clock, right = Wrong(), ManualClock()
-    token, verifier = ClusterToken(keyring, clock), TokenVerifier(keyring, right)
+    clock = Wrong()
+    right = ManualClock()
+    token = ClusterToken(keyring, clock)
+    verifier = TokenVerifier(keyring, right)
     with pytest.raises(Unauthenticated):
         verifier.verify(token())
     clock.ahead = 0.0

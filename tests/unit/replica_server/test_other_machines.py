@@ -155,7 +155,8 @@ async def until(condition: Callable[[], Any]) -> None:
 
 @pytest.fixture
 async def mds() -> AsyncIterator[tuple[Mds, str]]:
-    found, server = Mds(), create_server()
+    found = Mds()
+    server = create_server()
     mds_pb2_grpc.add_TopologyServicer_to_server(found, server)
     mds_pb2_grpc.add_HeartbeatServicer_to_server(found, server)
     address = f"127.0.0.1:{listen(server, '127.0.0.1:0')}"
@@ -210,7 +211,9 @@ async def test_requests_that_need_the_wal_are_retryable_during_wal_recovery(
 ) -> None:
     log = LogConfig(segment_size=9 * MiB, max_size=27 * MiB)
     config = DaemonConfig(data=tmp_path, listen="127.0.0.1:0", http="127.0.0.1:0", mds=[mds[1]], log=log)
-    one, read, open_log = Dictionary(config), threading.Event(), SharedLog.open
+    one = Dictionary(config)
+    read = threading.Event()
+    open_log = SharedLog.open
 
     def slowly(log: SharedLog) -> None:
         read.wait(10)

@@ -141,7 +141,8 @@ async def test_client_follows_redirects_to_the_mds_leader(two: tuple[FakeMds, Fa
 
 async def test_client_fails_over_when_the_mds_leader_dies(two: tuple[FakeMds, FakeMds]) -> None:
     first, second = two
-    second.is_leader, second.leader = False, first.address
+    second.is_leader = False
+    second.leader = first.address
     client = MdsClient([first.address, second.address])
     await client.namespace.GetVolume(get("/x"), timeout=10)
     await first.server.stop(None)
@@ -223,10 +224,12 @@ async def test_mutual_tls_works_across_certificate_rotation(tmp_path: Path) -> N
 @pytest.mark.parametrize("gone", ["ca", "cert", "key"])
 async def test_loaded_certificates_stay_in_use_when_their_files_are_deleted(tmp_path: Path, gone: str) -> None:
     """This happens when a Secret is deleted and recreated. A ConfigError would end a volume's session."""
-    authority, servers = Authority(), [FakeMds(), FakeMds()]
+    authority = Authority()
+    servers = [FakeMds(), FakeMds()]
     addresses = [await each.start(authority.issue(tmp_path / "server", "mds")) for each in servers]
     files = authority.issue(tmp_path / "client", "node")
-    client, late = MdsClient(addresses, tls=files), MdsClient(addresses, tls=files)
+    client = MdsClient(addresses, tls=files)
+    late = MdsClient(addresses, tls=files)
     try:
         await client.namespace.GetVolume(get("/t"), timeout=20)
         getattr(files, gone).unlink()
@@ -251,7 +254,8 @@ async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str
     servers = [await asyncio.start_server(partial(refuse, peer), "127.0.0.1", 0) for peer in (0, 1)]
     addresses = [f"127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers]
     files = Authority("old").issue(tmp_path, "node")
-    mds, etcd = MdsClient(addresses, tls=files), EtcdClient(EtcdConfig(endpoints=addresses, tls=files))
+    mds = MdsClient(addresses, tls=files)
+    etcd = EtcdClient(EtcdConfig(endpoints=addresses, tls=files))
 
     async def ask(peer: int) -> None:
         with pytest.raises((Unavailable, aio.AioRpcError)):

@@ -25,7 +25,8 @@ class Mds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.RelayServicer):
     """Counts calls, blocks its event loop for `cost` seconds in each renewal, and then raises `error`, if any."""
 
     def __init__(self) -> None:
-        self.calls, self.cost = 0, 0.0
+        self.calls = 0
+        self.cost = 0.0
         self.error: CurveError | None = None
         self.overloads: list[float] = []
         self.server = create_server(overload=OverloadDetector(time.monotonic, self.overloads.append))
@@ -56,7 +57,8 @@ async def two() -> AsyncIterator[list[Mds]]:
 
 
 async def test_server_reports_the_time_for_which_calls_queue_up(two: list[Mds]) -> None:
-    mds, client = two[0], MdsClient([two[0].address])
+    mds = two[0]
+    client = MdsClient([two[0].address])
     request = mds_pb2.RefreshSessionRequest()
     for _ in range(2 * MIN_LATE_CALLS):
         await client.namespace.RefreshSession(request, timeout=60)
@@ -72,7 +74,8 @@ async def test_failed_background_renewal_makes_few_calls(two: list[Mds], situati
     dead = f"127.0.0.1:{free_ports(1)[0]}"
     for each in two:
         each.error = NotLeader("a standby", leader=dead) if "died" in situation else Unavailable("being restored")
-    client, failed = MdsClient([dead, *(each.address for each in two)]), asyncio.Queue[int]()
+    client = MdsClient([dead, *(each.address for each in two)])
+    failed = asyncio.Queue[int]()
 
     class Session(VolumeSession):
         async def renew(self, timeout: float = 5.0, *, wait_for_ready: bool = True) -> None:

@@ -23,7 +23,9 @@ async def test_calls_are_served_faster_than_one_event_for_each_step() -> None:
     mds_pb2_grpc.add_NamespaceServicer_to_server(Mds(), server)
     client = MdsClient([f"127.0.0.1:{listen(server, '127.0.0.1:0')}"])
     await server.start()
-    request, calls, steps = mds_pb2.RefreshSessionRequest(), 300, 0
+    request = mds_pb2.RefreshSessionRequest()
+    calls = 300
+    steps = 0
     await client.namespace.RefreshSession(request)
     replies = asyncio.gather(*(client.namespace.RefreshSession(request) for _ in range(calls)))
     async for _ in batches(itertools.count(), 1):

@@ -144,7 +144,8 @@ class Service:
         return await self.finish(self.begin(volume, **fields))
 
     async def restores_to(self, backup: BackupHeader, pieces: dict[int, bytes]) -> bool:
-        reader, restored = await BackupReader.open(self.repository, backup.id), {}
+        reader = await BackupReader.open(self.repository, backup.id)
+        restored = {}
         for page in reader.index.pages:
             for piece in await reader.list_pieces(page):
                 (content,) = await reader.read_pieces(page, [piece])

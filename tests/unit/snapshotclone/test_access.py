@@ -92,7 +92,8 @@ async def connect(tmp_path: Path) -> AsyncIterator[Connect]:
     (tmp_path / "users").mkdir()
     for name, password in (("users/alice", PASSWORD), ("users/empty", ""), ("outside", PASSWORD)):
         (tmp_path / name).write_text(password)
-    mds, port = MdsClient(["127.0.0.1:1"]), free_ports(1)[0]
+    mds = MdsClient(["127.0.0.1:1"])
+    port = free_ports(1)[0]
     config = RestConfig(listen=f"127.0.0.1:{port}", users=tmp_path / "users")
     rest = rest_server.RestServer(
         config, certify(tmp_path / "tls", SERVER_NAME), BackupClient(mds, None, deadline=0.01)

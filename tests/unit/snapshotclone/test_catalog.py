@@ -42,8 +42,10 @@ def store(service: Service, count: int, keyring: Keyring = KEYRING, **fields: An
 
 
 async def test_lookup_by_name_looks_at_no_other_backup_and_follows_changes() -> None:
-    service, wanted = Service(), Mock(return_value=True)
-    ids, backups = store(service, 50), catalog_of(service)
+    service = Service()
+    wanted = Mock(return_value=True)
+    ids = store(service, 50)
+    backups = catalog_of(service)
     await asyncio.gather(*(backups.list_backups(name="b7") for _ in range(5)))
     assert service.bucket.requests["get"] == 50
     assert [each.id for each in (await backups.list_page(wanted, name="b7"))[0]] == [ids[7]]
@@ -69,7 +71,8 @@ async def test_backups_with_another_key_are_not_downloaded_for_each_lookup() -> 
 
 
 async def test_unread_and_unreadable_backups_delay_and_block_only_lookups_of_their_own_name() -> None:
-    service, names = Service(), [f"snapshot-{uuid.uuid4()}" for _ in range(3)]
+    service = Service()
+    names = [f"snapshot-{uuid.uuid4()}" for _ in range(3)]
     store(service, 50), store(service, 50, OTHER_KEYRING)
     intact, damaged = (format.make_id(os.urandom(4) + name_tag(name), "own", 1, 0) for name in names[:2])
     service.bucket.objects[f"index/{intact}"] = format.encode_index(
@@ -93,7 +96,8 @@ async def test_unread_and_unreadable_backups_delay_and_block_only_lookups_of_the
 
 @pytest.mark.parametrize("name", ["nightly", f"snapshot-{uuid.UUID(int=1)}"])
 async def test_backup_that_becomes_readable_during_a_lookup_is_not_reported_as_absent(name: str) -> None:
-    service, key = Service(), format.make_id((bytes(8) + name_tag(name))[-8:], "own", 1, 0)
+    service = Service()
+    key = format.make_id((bytes(8) + name_tag(name))[-8:], "own", 1, 0)
     header = BackupHeader(id=key, name=name, labels={CREATOR_LABEL: "driver"})
     service.bucket.objects[f"index/{key}"] = bytes(100)
     backups = catalog_of(service)
@@ -128,7 +132,8 @@ def test_id_reveals_nothing_about_a_name_that_can_be_guessed() -> None:
 async def test_pages_have_each_backup_once_and_read_only_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "BACKUPS_PER_PAGE", 10)
     service = Service()
-    ids, backups = store(service, 100), catalog_of(service)
+    ids = store(service, 100)
+    backups = catalog_of(service)
     ids += [service.begin(Volume()).task.id for _ in range(10)]
     for _ in range(2):
         listed, more = await backups.list_page(lambda header: True)
@@ -140,7 +145,9 @@ async def test_pages_have_each_backup_once_and_read_only_their_own(monkeypatch: 
 
 
 async def test_lookup_in_a_large_store_does_not_wait_for_the_next_listing(monkeypatch: pytest.MonkeyPatch) -> None:
-    service, loop, listed = Service(), asyncio.get_running_loop(), asyncio.Event()
+    service = Service()
+    loop = asyncio.get_running_loop()
+    listed = asyncio.Event()
     names = {format.make_id(os.urandom(8), "own", 1, 0): 1 for _ in range(1000)}
 
     async def list_directory(directory: str) -> dict[str, int]:
@@ -152,7 +159,8 @@ async def test_lookup_in_a_large_store_does_not_wait_for_the_next_listing(monkey
     monkeypatch.setattr(service.repository, "_list", list_directory)
     listed.set()
     await service.repository.list_ids()
-    names[format.make_id(os.urandom(8), "own", 2, 0)], time = 1, loop.time
+    names[format.make_id(os.urandom(8), "own", 2, 0)] = 1
+    time = loop.time
     with monkeypatch.context() as later:
         later.setattr(loop, "time", lambda: time() + 1500)
         assert len(await service.repository.list_ids()) == 1000

@@ -30,7 +30,8 @@ async def two_backups(service: Service, volume: Volume) -> tuple[BackupHeader, B
 
 async def interrupted_backup(service: Service, volume: Volume) -> Any:
     """Return a backup that has handled the volume's first page and waits for the second."""
-    read, run = volume.read, service.begin(volume)
+    read = volume.read
+    run = service.begin(volume)
 
     async def read_first_page(offset: int, length: int) -> bytes:
         if offset >= VOLUME_PAGE_BYTES:
@@ -45,7 +46,8 @@ async def interrupted_backup(service: Service, volume: Volume) -> Any:
 
 
 async def test_data_is_deleted_by_the_second_pass_also_after_a_restart() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     first, second = await two_backups(service, volume)
     await service.repository.delete_index(first.id)
     before = set(service.bucket.objects)
@@ -61,7 +63,8 @@ async def test_data_is_deleted_by_the_second_pass_also_after_a_restart() -> None
 
 
 async def test_deletion_can_be_undone_between_the_passes() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
     backup = await service.back_up(volume)
     index = service.bucket.objects[name := f"index/{backup.id}"]
@@ -74,7 +77,9 @@ async def test_deletion_can_be_undone_between_the_passes() -> None:
 
 
 async def test_deposed_instance_does_not_repeat_the_write_of_an_index() -> None:
-    service, volume, requests = Service(), Volume(), asyncio.Queue[str]()
+    service = Service()
+    volume = Volume()
+    requests = asyncio.Queue[str]()
     put = service.bucket.put
 
     async def refuse(task: Any) -> None:
@@ -98,9 +103,11 @@ async def test_deposed_instance_does_not_repeat_the_write_of_an_index() -> None:
 
 async def test_index_that_arrives_after_its_data_was_collected_restores_nothing_and_is_reported() -> None:
     """A store cannot refuse the one request of a deposed instance that is already on its way."""
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, 1)
-    late, pieces = await service.back_up(volume), volume.pieces()
+    late = await service.back_up(volume)
+    pieces = volume.pieces()
     index = service.bucket.objects[name := f"index/{late.id}"]
     await service.repository.delete_index(late.id)
     await service.collect(2)
@@ -115,7 +122,8 @@ async def test_index_that_arrives_after_its_data_was_collected_restores_nothing_
 
 
 async def test_listings_that_never_show_an_index_delete_nothing() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
     first, second = await service.back_up(volume), await service.back_up(volume)
     await service.repository.delete_index(first.id)
@@ -128,7 +136,9 @@ async def test_listings_that_never_show_an_index_delete_nothing() -> None:
 
 @pytest.mark.parametrize("fault", ["damaged", "no key"])
 async def test_unreadable_index_keeps_the_data_of_its_volume_only(fault: str) -> None:
-    service, volume, other = Service(), Volume(), Volume(2)
+    service = Service()
+    volume = Volume()
+    other = Volume(2)
     first, second = await two_backups(service, volume)
     kept = set(service.bucket.names("data-"))
     other.fill(0)
@@ -144,7 +154,8 @@ async def test_unreadable_index_keeps_the_data_of_its_volume_only(fault: str) ->
 
 @pytest.mark.parametrize("collecting", ["own", "other"])
 async def test_backup_that_runs_for_days_keeps_its_uploads_and_its_deleted_parent(collecting: str) -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, 1, PAGE)
     parent = await service.back_up(volume)
     site = service if collecting == "own" else Service(service.bucket, cluster_id="other")
@@ -161,7 +172,8 @@ async def test_backup_that_runs_for_days_keeps_its_uploads_and_its_deleted_paren
 
 
 async def test_day_for_undoing_a_deletion_also_holds_for_a_backup_that_ran_during_a_pass() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     await service.back_up(volume)
     volume.fill(0, PAGE)
     run = await interrupted_backup(service, volume)
@@ -176,10 +188,12 @@ async def test_day_for_undoing_a_deletion_also_holds_for_a_backup_that_ran_durin
 
 async def test_packs_that_pass_from_one_running_backup_to_the_next_are_kept() -> None:
     """Each pass comes just before a backup stores its index, and after the deletion of that backup's parent."""
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     await service.back_up(volume)
     volume.fill(0)
-    backup, put = await service.back_up(volume), service.bucket.put
+    backup = await service.back_up(volume)
+    put = service.bucket.put
 
     async def collect_first(name: str, data: bytes) -> None:
         if name.startswith("index/"):
@@ -194,7 +208,8 @@ async def test_packs_that_pass_from_one_running_backup_to_the_next_are_kept() ->
 
 
 async def test_uploads_of_a_volume_whose_backups_always_fail_are_deleted() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, PAGE)
     for _ in range(5):
         await (await interrupted_backup(service, volume)).save(step=ENDED)
@@ -203,9 +218,12 @@ async def test_uploads_of_a_volume_whose_backups_always_fail_are_deleted() -> No
 
 
 async def test_uploads_of_a_lost_cluster_are_deleted_and_its_backups_stay() -> None:
-    lost, volume = Service(), Volume()
+    lost = Service()
+    volume = Volume()
     volume.fill(0, PAGE)
-    backup, pieces, before = await lost.back_up(volume), volume.pieces(), set(lost.bucket.objects)
+    backup = await lost.back_up(volume)
+    pieces = volume.pieces()
+    before = set(lost.bucket.objects)
     volume.fill(0, PAGE)
     run = await interrupted_backup(lost, volume)
     new = Service(lost.bucket, cluster_id="new")
@@ -216,21 +234,25 @@ async def test_uploads_of_a_lost_cluster_are_deleted_and_its_backups_stay() -> N
 
 
 async def test_hourly_backups_do_not_keep_the_collector_from_deleting() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
-    backup, run = await service.back_up(volume), None
+    backup = await service.back_up(volume)
+    run = None
     for _ in range(8):
         volume.fill(0)
         run = service.begin(volume)
         await service.collect()
-        old, backup = backup, await service.finish(run)
+        old = backup
+        backup = await service.finish(run)
         await service.repository.delete_index(old.id)
     assert len(service.bucket.names("/pack-")) == 3 and run.task.step == ENDED
 
 
 async def test_keys_that_may_not_delete_leave_backups_restorable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repository, "_DELETE_PAUSES", (0, 0))
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     first, second = await two_backups(service, volume)
     await service.repository.delete_index(first.id)
     service.bucket.refused = {"delete"}
@@ -244,7 +266,8 @@ async def test_keys_that_may_not_delete_leave_backups_restorable(monkeypatch: py
 
 
 async def test_full_store_gets_space_again() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
     backup = await service.back_up(volume)
     service.bucket.full = True
@@ -254,10 +277,12 @@ async def test_full_store_gets_space_again() -> None:
 
 
 async def test_interrupted_or_deposed_pass_does_not_count_twice() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
     await service.repository.delete_index((await service.back_up(volume)).id)
-    before, write_state = set(service.bucket.objects), service.table.write_state
+    before = set(service.bucket.objects)
+    write_state = service.table.write_state
 
     async def crash_after_the_series(name: str, state: collector.CollectorState) -> None:
         if state.cursor:
@@ -277,7 +302,10 @@ async def test_interrupted_or_deposed_pass_does_not_count_twice() -> None:
 
 
 async def test_passes_are_a_day_of_running_time_apart_despite_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
-    service, volume, hours, sleep = Service(), Volume(), [0.0], asyncio.sleep
+    service = Service()
+    volume = Volume()
+    hours = [0.0]
+    sleep = asyncio.sleep
     volume.fill(0)
     await service.repository.delete_index((await service.back_up(volume)).id)
 
@@ -288,7 +316,8 @@ async def test_passes_are_a_day_of_running_time_apart_despite_restarts(monkeypat
     monkeypatch.setattr(asyncio, "sleep", count)
     while service.bucket.objects:
         service.restart()
-        running, began = asyncio.create_task(service.collector.run()), hours[0]
+        running = asyncio.create_task(service.collector.run())
+        began = hours[0]
         while hours[0] < began + 7 and service.bucket.objects:
             await sleep(0)
         running.cancel()
@@ -302,7 +331,8 @@ async def test_every_pack_is_verified_in_turn_and_damage_is_healed(
     monkeypatch.setattr(uploader, "PACK_BYTES", 1)
     monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
     monkeypatch.setattr(collector, "MIN_VERIFICATION_PASSES", 3)
-    service, volume = Service(verified_bytes_per_day=limit), Volume()
+    service = Service(verified_bytes_per_day=limit)
+    volume = Volume()
     volume.fill(*range(24), length=PIECE_BYTES)
     await service.back_up(volume)
     await service.collect()

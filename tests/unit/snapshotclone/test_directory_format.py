@@ -78,7 +78,9 @@ def test_added_file_changes_little_of_the_metadata() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_pieces_follow_from_the_content_and_not_from_the_slices(seed: int) -> None:
-    rng, content, slices = random.Random(seed), bytearray(2 * MiB), []
+    rng = random.Random(seed)
+    content = bytearray(2 * MiB)
+    slices = []
     for number in range(1, 30):
         start = rng.randrange(0, len(content), 4 * KiB)
         length = min(rng.choice((1, 4 * KiB, 300 * KiB)), len(content) - start)
@@ -106,7 +108,8 @@ def test_different_data_has_a_different_identity() -> None:
 
 def test_large_metadata_is_split_into_pieces_that_can_be_read() -> None:
     items = [each for n in range(40) for each in (TreeXattr(n, b"k", bytes(64 * KiB)), TreeLink(n, n % 7, b"l"))]
-    pieces, decoder = pack(items, Content.FILE_METADATA), ItemDecoder()
+    pieces = pack(items, Content.FILE_METADATA)
+    decoder = ItemDecoder()
     assert [item for piece in pieces for item in decoder.decode(piece.origin)] == items
     assert max(piece.size for piece in pieces) <= MAX_PIECE_BYTES
 
@@ -119,7 +122,8 @@ def test_totals_count_overwritten_data_as_the_quota_does() -> None:
 
 
 def test_totals_count_preallocated_ranges_once() -> None:
-    totals, file = TreeTotals(), replace(FILE, size=MiB, preallocated=((0, 4096), (2 * MiB, 3 * MiB)))
+    totals = TreeTotals()
+    file = replace(FILE, size=MiB, preallocated=((0, 4096), (2 * MiB, 3 * MiB)))
     for item in (TOP, file, Extent(1, 0, 4000), Extent(1, 0, 4196)):
         totals.add(item)
     assert totals.usage.bytes == 4096 + MiB + 100

@@ -47,7 +47,8 @@ def test_damage_or_truncation_at_any_byte_of_an_index_is_detected(sealer: Sealer
 
 @pytest.mark.parametrize("count", [0, 2 * format.RECORDS_PER_SECTION - 1, 2 * format.RECORDS_PER_SECTION])
 def test_index_is_encoded_in_sections_and_none_can_go_missing_or_be_exchanged(count: int) -> None:
-    index, sealer = index_of(*(replace(PAGE, key=key) for key in range(count)), key="k1"), Sealer(KEYRING)
+    index = index_of(*(replace(PAGE, key=key) for key in range(count)), key="k1")
+    sealer = Sealer(KEYRING)
     data, other = (format.encode_index(index, sealer) for _ in range(2))
     assert format.decode_index(data, HEADER.id, sealer) == index
     assert data.count(encryption.MAGIC) == 2 + (count + 1) // format.RECORDS_PER_SECTION
@@ -77,7 +78,8 @@ def test_forger_who_repairs_the_checksum_fails_at_any_byte() -> None:
 
 
 def test_missing_wrong_or_absent_key_is_named_and_is_not_corruption() -> None:
-    encrypted, plain = Sealer(KEYRING).seal(b"x", b""), Sealer().seal(b"x", b"")
+    encrypted = Sealer(KEYRING).seal(b"x", b"")
+    plain = Sealer().seal(b"x", b"")
     for sealer in (Sealer(), Sealer(Keyring("k2", {"k2": bytes(32)})), Sealer(Keyring("k1", {"k1": bytes(32)}))):
         with pytest.raises(WrongKey, match="'k1'"):
             sealer.unseal(encrypted, b"")
@@ -163,7 +165,8 @@ def test_page_cannot_place_a_piece_elsewhere_or_hide_one() -> None:
 def test_blob_must_be_at_its_place_and_have_its_size_and_hash(encrypts: bool) -> None:
     builder = format.PackBuilder(PACK, cipher := Cipher(bytes(32), encrypts=encrypts))
     first, second = (builder.add(format.compress(b"data")) for _ in range(2))
-    piece, pack = Piece(0, 4, hashlib.sha256(b"data").digest(), (first,), b""), bytes(builder.data)
+    piece = Piece(0, 4, hashlib.sha256(b"data").digest(), (first,), b"")
+    pack = bytes(builder.data)
     assert format.decode_blob(cipher, piece, first, pack[: first.length]) == b"data"
     assert (b"data" in pack) != encrypts
     for wrong, blob in ((piece, second), (replace(piece, size=3), first), (replace(piece, digest=bytes(32)), first)):
@@ -187,7 +190,8 @@ def test_restore_skips_only_runs_of_zeros() -> None:
 
 
 def test_index_takes_the_documented_memory() -> None:
-    index, size = index_of(), 128 * GiB
+    index = index_of()
+    size = 128 * GiB
     for key in range(size // format.VOLUME_PAGE_BYTES):
         uses = {format.DATA_PACK + (16 * key + step).to_bytes(16): 16 * MiB for step in range(17)}
         index.packs |= uses

@@ -75,7 +75,8 @@ async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_o
     assert await state() == pb.STATE_DONE
 
     plain.repository.sealer = Sealer(KEYRING, allow_plain=True)
-    index, service.repository.sealer = await plain.repository.read_index(backup.id), Sealer(KEYRING)
+    index = await plain.repository.read_index(backup.id)
+    service.repository.sealer = Sealer(KEYRING)
     assert await state() == pb.STATE_FAILED
     await plain.repository.write_index(index, plain.repository.sealer)
     await service.repository.read_index(backup.id)
@@ -88,9 +89,11 @@ async def test_backups_that_keep_failing_hold_up_no_other(
 ) -> None:
     monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05)
     monkeypatch.setattr(context, "Backoff", lambda *_: SimpleNamespace(next=lambda: 0.02))
-    service, volumes = Service(), [Volume(number) for number in range(failing + 1)]
+    service = Service()
+    volumes = [Volume(number) for number in range(failing + 1)]
     runs = [service.begin(volume) for volume in volumes]
-    refused, write_pack = {format.series_of(run.task.id) for run in runs[:-1]}, service.repository.write_pack
+    refused = {format.series_of(run.task.id) for run in runs[:-1]}
+    write_pack = service.repository.write_pack
 
     async def write_unless_refused(series: str, *arguments: bytes) -> None:
         if series in refused:

@@ -37,7 +37,9 @@ class Site:
     """A cluster whose etcd snapshot is `snapshot`, and the schedule of its current term."""
 
     def __init__(self, bucket: MemoryBucket, cluster_id: str = "own", sealer: Sealer | None = None) -> None:
-        self.cluster_id, self.wall, self.has_pool = cluster_id, NOW, True
+        self.cluster_id = cluster_id
+        self.wall = NOW
+        self.has_pool = True
         self.service = Service(sealer=sealer)
         self.sealer = self.service.sealer
         self.store = MetadataStore(bucket, 60, lambda: self.sealer)
@@ -101,7 +103,8 @@ class Site:
 
 async def test_newest_backups_are_kept_and_restored_whatever_the_clock_says() -> None:
     bucket = MemoryBucket()
-    site, other = Site(bucket), Site(bucket, "other")
+    site = Site(bucket)
+    other = Site(bucket, "other")
     made = [await other.back_up()]
     for site.wall in (NOW * 2, NOW, NOW + HOUR, 5):
         site.restart()
@@ -116,7 +119,8 @@ async def test_newest_backups_are_kept_and_restored_whatever_the_clock_says() ->
 @pytest.mark.parametrize("sealer", [Sealer(), Sealer(Keyring("k1", {"k1": b"2" * 32}))], ids=["plain", "other-key"])
 async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer) -> None:
     bucket = MemoryBucket()
-    site, forger = Site(bucket), Site(bucket, sealer=sealer)
+    site = Site(bucket)
+    forger = Site(bucket, sealer=sealer)
     first = await site.back_up()
     for serial in (100, 101):
         forged = await forger.store.upload(io.BytesIO(forger.snapshot), sealer, "own", serial, 0)
@@ -132,7 +136,8 @@ async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer)
 
 async def test_backups_that_the_keyring_cannot_read_expire_and_never_count_as_newer() -> None:
     bucket = MemoryBucket()
-    plain, site = Site(bucket, sealer=Sealer()), Site(bucket)
+    plain = Site(bucket, sealer=Sealer())
+    site = Site(bucket)
     for _ in range(5):
         last_plain = await plain.back_up()
     await site.back_up()
@@ -146,7 +151,8 @@ async def test_backups_that_the_keyring_cannot_read_expire_and_never_count_as_ne
 async def test_damaged_part_is_named(damage: str) -> None:
     bucket = MemoryBucket()
     site = Site(bucket)
-    older, part = (await site.back_up()).part_names()[1], (await site.back_up()).part_names()[1]
+    older = (await site.back_up()).part_names()[1]
+    part = (await site.back_up()).part_names()[1]
     if damage == "flip":
         bucket.flip(part, 200)
     elif damage == "delete":
@@ -201,7 +207,8 @@ async def test_new_term_continues_the_schedule(age: int, pause: int, serial: int
 async def test_lasting_failure_is_reported_until_a_backup_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
     bucket = MemoryBucket()
     site = Site(bucket)
-    site.has_pool, bucket.full = False, True
+    site.has_pool = False
+    bucket.full = True
     await site.run(9, monkeypatch)
     assert site.schedule.error is None and not bucket.requests
     site.has_pool = True

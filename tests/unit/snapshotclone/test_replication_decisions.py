@@ -129,13 +129,17 @@ def settle(*sites: Model) -> None:
 
 
 def run(seed: int) -> Counter[type]:
-    rng, written, actions = random.Random(seed), set[int](), Counter[type]()
+    rng = random.Random(seed)
+    written = set[int]()
+    actions = Counter[type]()
     a, b = sites = Model("a", "primary", rng), Model("b", "standby", rng)
     a.peer, b.peer = b, a
-    uses_force, loses_space = seed % 2 == 0, seed % 5 == 0
+    uses_force = seed % 2 == 0
+    loses_space = seed % 5 == 0
     settle(a, b)
     for number in range(600):
-        one, chance = rng.choice(sites), rng.random()
+        one = rng.choice(sites)
+        chance = rng.random()
         if chance < 0.5:
             actions[type(one.step(crashes=rng.random() < 0.1))] += 1
         elif chance < 0.75:
@@ -151,7 +155,8 @@ def run(seed: int) -> Counter[type]:
         elif chance > 0.93:
             one.request(rng.choice(("primary", "standby")), force=uses_force and rng.random() < 0.5)
 
-        common, usable = a.points.keys() & b.points.keys(), [each.content for each in sites if not each.site.is_held]
+        common = a.points.keys() & b.points.keys()
+        usable = [each.content for each in sites if not each.site.is_held]
         assert common or loses_space, f"seed {seed}: no common point"
         assert all(a.points[each] == b.points[each] for each in common), f"seed {seed}: a point differs"
         assert None not in usable, f"seed {seed}: half of a point is exposed"

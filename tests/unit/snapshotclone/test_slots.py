@@ -21,7 +21,8 @@ async def tasks() -> AsyncIterator[TaskSet]:
 
 async def test_restore_goes_first_but_backups_still_move(tasks: TaskSet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots, "_POLL_SECONDS", 0)
-    shared, order = TransferSlots(2), list[bool]()
+    shared = TransferSlots(2)
+    order = list[bool]()
 
     async def transfer(state: TransferState, count: int) -> None:
         for _ in range(count):
@@ -39,7 +40,9 @@ async def test_stuck_tasks_hold_up_no_other_and_take_bounded_memory(
     tasks: TaskSet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slots, "LATE_SECONDS", 0.01)
-    shared, timeout, inside = TransferSlots(1), asyncio.Event(), list[TransferState]()
+    shared = TransferSlots(1)
+    timeout = asyncio.Event()
+    inside = list[TransferState]()
     stuck = [TransferState(is_urgent=True) for _ in range(2)]
 
     async def hang(state: TransferState, until: asyncio.Event) -> None:

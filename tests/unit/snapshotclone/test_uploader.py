@@ -32,9 +32,11 @@ def no_sample(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(*range(8), CHUNK, PAGE, length=PIECE_BYTES)
-    first, before = await service.back_up(volume), volume.pieces()
+    first = await service.back_up(volume)
+    before = volume.pieces()
     volume.write(3 * PIECE_BYTES + 8 * KiB, os.urandom(8 * KiB))
     volume.read_bytes, size = 0, service.bucket.size()
     second = await service.back_up(volume)
@@ -45,7 +47,8 @@ async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read()
 
 async def test_rewriting_equal_data_or_zeros_uploads_nothing() -> None:
     """This is what a discard of unused blocks and a rollback to a snapshot look like."""
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, 1, PAGE)
     await service.back_up(volume)
     volume.stamps = {index: os.urandom(16) for index in volume.stamps}
@@ -55,7 +58,8 @@ async def test_rewriting_equal_data_or_zeros_uploads_nothing() -> None:
 
 
 async def test_cost_of_an_unchanged_volume_does_not_depend_on_its_pages(no_sample: None) -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(*range(0, 40 * PAGE, PAGE))
     await service.back_up(volume)
     service.bucket.requests.clear()
@@ -64,7 +68,8 @@ async def test_cost_of_an_unchanged_volume_does_not_depend_on_its_pages(no_sampl
 
 
 async def test_adjacent_pieces_are_read_with_one_request() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(PAGE - 3, PAGE - 2, PAGE - 1, PAGE, PAGE + 2, length=PIECE_BYTES)
     backup = await service.back_up(volume)
     assert await service.restores_to(backup, volume.pieces())
@@ -80,7 +85,8 @@ async def test_adjacent_pieces_are_read_with_one_request() -> None:
 
 @pytest.mark.parametrize("data", [os.urandom(BLOCK_SIZE), b"x" * BLOCK_SIZE], ids=["random", "compressible"])
 async def test_encryption_hides_everything_and_takes_no_space(data: bytes) -> None:
-    volume, services = Volume(), [Service(sealer=Sealer()), Service()]
+    volume = Volume()
+    services = [Service(sealer=Sealer()), Service()]
     for number in range(30):
         volume.write(number * (PIECE_BYTES + BLOCK_SIZE), data)
     stored = [(await service.back_up(volume)).stored_bytes for service in services]
@@ -91,7 +97,8 @@ async def test_encryption_hides_everything_and_takes_no_space(data: bytes) -> No
 
 
 async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, PAGE)
     old = await service.back_up(volume)
     service.repository.sealer = Sealer(rotated := keyring.with_new_key(KEYRING, b"2" * 32))
@@ -105,7 +112,8 @@ async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
 
 
 async def test_encrypted_backup_shares_nothing_with_a_plain_one() -> None:
-    service, volume = Service(sealer=Sealer()), Volume()
+    service = Service(sealer=Sealer())
+    volume = Volume()
     volume.fill(0)
     await service.back_up(volume)
     service.repository.sealer = Sealer(KEYRING, allow_plain=True)
@@ -114,7 +122,8 @@ async def test_encrypted_backup_shares_nothing_with_a_plain_one() -> None:
 
 
 async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
-    service, volume = Service(sealer=Sealer()), Volume()
+    service = Service(sealer=Sealer())
+    volume = Volume()
     volume.fill(0)
     index = await service.repository.read_index((await service.back_up(volume)).id)
     (page,), pack = index.pages, next(iter(index.packs))[:-1] + b"\xff"
@@ -136,9 +145,11 @@ async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
 
 @pytest.mark.parametrize("damage", ["bit", "gone", "cut"])
 async def test_next_backup_finds_damage_and_heals_itself_and_older_backups(damage: str) -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, 1, PAGE)
-    first, objects = await service.back_up(volume), service.bucket.objects
+    first = await service.back_up(volume)
+    objects = service.bucket.objects
     (name,) = service.bucket.names("/pack-")
     if damage == "bit":
         service.bucket.flip(name, 100)
@@ -158,7 +169,8 @@ async def test_repeated_restore_of_a_damaged_backup_fails_without_downloading_it
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(uploader, "PACK_BYTES", 1)
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(*range(10), length=PIECE_BYTES)
     backup = await service.back_up(volume)
     service.bucket.flip(name := service.bucket.names("/pack-")[-1], 100)
@@ -171,7 +183,8 @@ async def test_repeated_restore_of_a_damaged_backup_fails_without_downloading_it
 
 
 async def test_loss_of_one_list_pack_loses_nothing() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0, PAGE)
     backup = await service.back_up(volume)
     for name in service.bucket.names("/list-"):
@@ -181,7 +194,8 @@ async def test_loss_of_one_list_pack_loses_nothing() -> None:
 
 
 async def test_wrong_listing_neither_causes_an_upload_nor_counts_as_damage() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
     await service.back_up(volume)
     service.bucket.hidden = ("",)
@@ -189,9 +203,11 @@ async def test_wrong_listing_neither_causes_an_upload_nor_counts_as_damage() -> 
 
 
 async def test_backup_fails_if_the_store_keeps_losing_its_uploads(monkeypatch: pytest.MonkeyPatch) -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
-    put, run = service.bucket.put, service.begin(volume)
+    put = service.bucket.put
+    run = service.begin(volume)
     monkeypatch.setattr(service.bucket, "put", lambda name, data: put(name, b"" if "/pack-" in name else data))
     for error in (Aborted, Aborted, Corruption):
         with pytest.raises(error, match="has lost"):
@@ -201,9 +217,11 @@ async def test_backup_fails_if_the_store_keeps_losing_its_uploads(monkeypatch: p
 
 async def test_interrupted_backup_continues_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(format.in_batches, "__defaults__", (PIECE_BYTES,))
-    service, volume = Service(parallel_chunks=1), Volume()
+    service = Service(parallel_chunks=1)
+    volume = Volume()
     volume.fill(0, PAGE, PAGE + 1, PAGE + 2, 2 * PAGE)
-    read, run = volume.read, service.begin(volume)
+    read = volume.read
+    run = service.begin(volume)
 
     async def fail_at_the_fourth(offset: int, length: int) -> bytes:
         if volume.read_bytes == 3 * BLOCK_SIZE:
@@ -224,7 +242,9 @@ async def test_interrupted_backup_continues_where_it_was(monkeypatch: pytest.Mon
 async def test_long_backups_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "MAX_UPLOADS", 1)
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0)
-    service, large, small = Service(), Volume(1), Volume(2)
+    service = Service()
+    large = Volume(1)
+    small = Volume(2)
     large.fill(*range(0, 6 * PAGE, PAGE))
     small.fill(0)
     slow = asyncio.create_task(service.back_up(large))
@@ -238,7 +258,8 @@ async def test_overwritten_volume_does_not_keep_mostly_unused_packs(
 ) -> None:
     """Each round leaves one more piece alone, which would pin that round's whole pack."""
     monkeypatch.setattr(uploader, "PACK_BYTES", 16 * BLOCK_SIZE)
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     for first in range(14):
         volume.fill(*range(first, 16))
         backup = await service.back_up(volume)
@@ -251,7 +272,8 @@ async def test_overwritten_volume_does_not_keep_mostly_unused_packs(
 async def test_many_packs_are_compared_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The event loop must stay free to renew the service's lease."""
     packs = {format.DATA_PACK + number.to_bytes(16): 1 for number in range(6 * ITEMS_PER_STEP)}
-    index, objects = Index(format.BackupHeader(id=""), {}, packs), dict.fromkeys(map(repository.pack_name, packs), 1)
+    index = Index(format.BackupHeader(id=""), {}, packs)
+    objects = dict.fromkeys(map(repository.pack_name, packs), 1)
     with count_per_step(monkeypatch, repository, "pack_name") as calls:
         assert not await Service().repository.find_unusable(index, objects)
     assert sum(calls) >= len(packs) and max(calls) <= 2 * ITEMS_PER_STEP
@@ -259,13 +281,15 @@ async def test_many_packs_are_compared_in_steps(monkeypatch: pytest.MonkeyPatch)
 
 async def test_probe_notices_a_store_that_does_not_keep_list_or_return_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service()
-    bucket, probe = service.bucket, service.repository.probe
+    bucket = service.bucket
+    probe = service.repository.probe
     assert await probe() is None and not bucket.objects
     bucket.refused = {"delete"}
     assert await probe() is None
     bucket.refused = {"put"}
     assert "AccessDenied" in (await probe()).what
-    bucket.refused, bucket.hidden = set(), ("",)
+    bucket.refused = set()
+    bucket.hidden = ("",)
     with pytest.raises(Unavailable, match="does not list"):
         await probe()
     bucket.hidden, get = (), bucket.get
@@ -279,9 +303,11 @@ async def test_checkpoint_does_not_pass_for_the_index_of_its_backup() -> None:
 
     Otherwise, anyone with write access to the store could make the backup restore as an empty volume.
     """
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     volume.fill(0)
-    backup, objects = await service.back_up(volume), service.bucket.objects
+    backup = await service.back_up(volume)
+    objects = service.bucket.objects
     objects[f"index/{backup.id}"] = objects[service.bucket.names("/checkpoint-")[0]]
     for read in (service.repository.read_header, service.repository.read_index):
         with pytest.raises(Corruption, match=f"index/{backup.id}"):

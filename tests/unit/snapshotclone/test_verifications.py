@@ -26,7 +26,8 @@ async def list_latest(service: Service) -> dict[str, str]:
 
 
 async def test_pass_marks_only_the_backups_that_use_a_lost_object() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     first, second = await two_backups(service, volume)
     assert await list_latest(service) == {second.id: ""}
     await service.collect()
@@ -68,7 +69,8 @@ async def test_damage_from_a_full_verification_outlasts_a_pass_but_not_its_backu
 
 
 async def test_list_of_the_latest_does_not_grow_with_the_history() -> None:
-    service, volume = Service(), Volume()
+    service = Service()
+    volume = Volume()
     store(service, 50)
     newest = store(service, 5, created_ms=7, labels={"manifest": "large"})
     store(service, 20, OTHER_KEYRING)
@@ -84,7 +86,8 @@ async def test_list_of_the_latest_does_not_grow_with_the_history() -> None:
 async def test_work_for_the_list_of_the_latest_does_not_grow_with_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service()
     store(service, 1000), store(service, 500, OTHER_KEYRING)
-    earlier, newest = store(service, 5, created_ms=7), store(service, 5, created_ms=8)
+    earlier = store(service, 5, created_ms=7)
+    newest = store(service, 5, created_ms=8)
     backups = catalog_of(service)
     await backups.list_latest()
     await service.repository.delete_index(newest[0])
@@ -98,9 +101,12 @@ async def test_work_for_the_list_of_the_latest_does_not_grow_with_the_history(mo
 async def test_list_of_the_latest_waits_for_a_large_listing_only_after_one_has_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    service, loop = Service(), asyncio.get_running_loop()
+    service = Service()
+    loop = asyncio.get_running_loop()
     store(service, 1000)
-    backups, time, refused = catalog_of(service), loop.time, asyncio.Event()
+    backups = catalog_of(service)
+    time = loop.time
+    refused = asyncio.Event()
     await backups.list_latest()
 
     async def list_directory(directory: str) -> dict[str, int]:
@@ -119,7 +125,9 @@ async def test_list_of_the_latest_waits_for_a_large_listing_only_after_one_has_f
 
 async def test_backups_that_leave_the_cache_during_a_listing_are_still_listed(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service()
-    ids, backups, read_header = store(service, 4), catalog_of(service), service.repository.read_header
+    ids = store(service, 4)
+    backups = catalog_of(service)
+    read_header = service.repository.read_header
     await backups.list_latest()
     service.repository.known.invalidate(ids[0])
 

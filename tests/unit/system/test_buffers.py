@@ -51,7 +51,8 @@ def test_regular_release_empties_a_full_pool_and_leaves_the_buffers_in_use_alone
         allocator.release_free_memory_regularly()
 
     pool = BufferPool(limit=2 * MiB)
-    used, unused = pool.take(MiB), pool.take(MiB)
+    used = pool.take(MiB)
+    unused = pool.take(MiB)
     used[:] = b"a" * MiB
     del unused
     asyncio.run(release())

@@ -66,7 +66,8 @@ def test_authenticated_client_is_not_evicted_for_others_at_its_address(run: Call
 
 def test_no_descriptor_is_left_if_connections_are_evicted_before_they_are_served(run: Callable[..., Any]) -> None:
     async def check() -> None:
-        before, echo = count_sockets(), Echo()
+        before = count_sockets()
+        echo = Echo()
         held = [socket.create_connection(("127.0.0.1", echo.port)) for _ in range(50)]
         for each in held:
             each.setblocking(False)

@@ -45,7 +45,8 @@ async def test_http_endpoint_serves_metrics_and_health() -> None:
         assert "process_resident_memory_bytes" in families
         assert await fetch(port, "GET /healthz HTTP/1.1\r\n\r\n") == (200, "ok\n")
         assert await fetch(port, "GET /readyz?x=1 HTTP/1.1\r\n\r\n") == (503, "no leader yet\n")
-        reasons["health"], reasons["ready"] = "disk failed", None
+        reasons["health"] = "disk failed"
+        reasons["ready"] = None
         assert await fetch(port, "GET /healthz HTTP/1.1\r\n\r\n") == (503, "disk failed\n")
         assert await fetch(port, "GET /readyz HTTP/1.0\r\n\r\n") == (200, "ok\n")
         assert (await fetch(port, "HEAD /metrics HTTP/1.1\r\n\r\n"))[1] == ""

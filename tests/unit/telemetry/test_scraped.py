@@ -11,7 +11,8 @@ from curve_storage.telemetry import scraped
 
 
 async def test_rendering_in_slices_gives_the_usual_text_and_lets_other_tasks_run() -> None:
-    size, reads = scraped.gauge("curve_size", "Size", ("id",)), scraped.counter("curve_reads", "Reads\nso far", ("id",))
+    size = scraped.gauge("curve_size", "Size", ("id",))
+    reads = scraped.counter("curve_reads", "Reads\nso far", ("id",))
 
     class Volumes(scraped.ScrapeCollector):
         def samples(self) -> Iterator[scraped.Sample]:
@@ -19,7 +20,8 @@ async def test_rendering_in_slices_gives_the_usual_text_and_lets_other_tasks_run
                 yield size.sample(number, number)
                 yield reads.sample(number, number)
 
-    rendering, turns = asyncio.ensure_future(Volumes().render()), 0
+    rendering = asyncio.ensure_future(Volumes().render())
+    turns = 0
     while not rendering.done():
         turns += 1
         await asyncio.sleep(0)

@@ -27,7 +27,8 @@ from curve_storage.replica_server.disk.identity import DiskIdentity
 from tests.support.builds import previous_module
 
 KiB = 1024
-GROUP, OTHER = 5, 6
+GROUP = 5
+OTHER = 6
 MEMBERS = Membership(voters=(1, 2, 3))
 
 
@@ -83,7 +84,8 @@ def test_wal_with_relocated_entries_is_compatible_with_the_previous_build(tmp_pa
     config = LogConfig(segment_size=32 * KiB, max_size=8 * 32 * KiB)
     shared = shared_log.SharedLog(RealDisk(tmp_path), config)
     shared.open()
-    waits, busy = shared.create_group(GROUP, MEMBERS), shared.create_group(OTHER, MEMBERS)
+    waits = shared.create_group(GROUP, MEMBERS)
+    busy = shared.create_group(OTHER, MEMBERS)
     entries = [
         LogEntry(1, 2, 0, b"a", b"1" * 100),
         LogEntry(2, 2, CONFIG, pack_membership(MEMBERS)),

@@ -55,9 +55,11 @@ def on_one_processor(program: str, *arguments: object) -> Iterator[subprocess.Po
 @pytest.mark.parametrize("by", ["watch", "find"])
 @pytest.mark.parametrize(("work", "spared"), [(0.025, True), (1000, False)], ids=["starved", "spinning"])
 async def test_cpu_starved_process_is_not_treated_as_hung(tmp_path: Path, by: str, work: float, spared: bool) -> None:
-    control, clock = tmp_path / "control", SystemClock()
+    control = tmp_path / "control"
+    clock = SystemClock()
     with on_one_processor(ANSWERS, control, work) as child, on_one_processor("print(flush=True)\nwhile True: pass"):
-        process, answers = DataProcess(child.pid, control, clock), []
+        process = DataProcess(child.pid, control, clock)
+        answers = []
 
         def observe(report: object) -> None:
             answers.append(report)
@@ -75,7 +77,8 @@ async def test_cpu_starved_process_is_not_treated_as_hung(tmp_path: Path, by: st
 
 async def test_warm_spare_starts_only_after_data_processes_are_serving(tmp_path: Path) -> None:
     host = VolumeHost(VolumeHostConfig(root=tmp_path, node="node"), SystemClock())
-    mount, spares = host.mounts._add(MountState(1, "shared", "/mnt")), (host.mounts.spare, host._context.spare)
+    mount = host.mounts._add(MountState(1, "shared", "/mnt"))
+    spares = (host.mounts.spare, host._context.spare)
     mount.process = DataProcess(os.getpid(), tmp_path / "control", SystemClock())
     try:
         for mount.process.report in ({}, {"stage": "opening"}):

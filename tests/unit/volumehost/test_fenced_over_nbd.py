@@ -13,7 +13,8 @@ from e2e.chaos.file_device import FileDevice
 
 
 async def test_fenced_nbd_write_closes_connection_without_error_reply(tmp_path: Path) -> None:
-    file, socket = tmp_path / "d", tmp_path / "n"
+    file = tmp_path / "d"
+    socket = tmp_path / "n"
     file.write_bytes(bytes(4096))
     process: Any = VolumeProcess(
         parse_arguments(["--control=c", "--volume-id=1", "--backend=nbd", f"--nbd-socket={socket}"])

@@ -45,7 +45,8 @@ async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[
 async def test_mount_of_earlier_boot_is_deleted_and_released(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disk_full: bool
 ) -> None:
-    config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
+    config = VolumeHostConfig(root=tmp_path, node="node")
+    asked = list[None]()
     mount_state.save(directory := config.mounts / LOST.name, LOST)
     for part in ("journals", "staged"):
         (directory / part).mkdir()
@@ -69,7 +70,8 @@ async def test_mount_of_earlier_boot_is_deleted_and_released(
 
 
 async def test_next_volume_host_releases_a_removed_mount(tmp_path: Path) -> None:
-    config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
+    config = VolumeHostConfig(root=tmp_path, node="node")
+    asked = list[None]()
     config.mounts.mkdir()
     (config.mounts / (LOST.name + UNRELEASED)).touch()
     async with started(config, asked):

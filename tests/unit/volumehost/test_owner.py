@@ -24,7 +24,8 @@ def config(tmp_path: Path) -> VolumeHostConfig:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the volume host runs only as root")
 def test_volume_host_of_another_cluster_exits_before_handover(config: VolumeHostConfig, tmp_path: Path) -> None:
-    client, host = tmp_path / "client.yaml", tmp_path / "host.yaml"
+    client = tmp_path / "client.yaml"
+    host = tmp_path / "host.yaml"
     client.write_text(f"mds: {SECOND}")
     host.write_text(f"{{root: {config.root}, node: n1, client: {client}, http: '127.0.0.1:0', hand_over: 120}}")
     running = owner.claim(config, FIRST)

@@ -67,7 +67,8 @@ async def test_host_stays_ready_after_failed_handover(acting: tuple[Any, Any]) -
 
 async def test_handover_waits_for_running_resize(tmp_path: Path) -> None:
     """A resize writes the volume's state file, which belongs to the next host after the handover."""
-    host, answered = VolumeHost(configured(tmp_path), SystemClock()), asyncio.Event()
+    host = VolumeHost(configured(tmp_path), SystemClock())
+    answered = asyncio.Event()
     host.attachments[1] = Mock(lock=asyncio.Lock(), resize=lambda size: answered.wait())
     resizing = asyncio.create_task(host.resize(1, 2))
     await asyncio.sleep(0)

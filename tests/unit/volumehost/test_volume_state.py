@@ -35,7 +35,9 @@ def test_volume_state_round_trips_through_disk(tmp_path: Path) -> None:
 
 def test_volume_state_is_written_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A nearly full disk can accept only part of a write."""
-    store, write, room = StateStore(tmp_path), os.write, 1 << 20
+    store = StateStore(tmp_path)
+    write = os.write
+    room = 1 << 20
     store.save(STATE)
 
     def some(descriptor: int, data: bytes) -> int:

@@ -72,7 +72,8 @@ async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> Non
 @pytest.mark.parametrize("is_one_way", [True, False])
 async def test_post_and_begin_send_without_waiting_for_the_event_loop(is_one_way: bool) -> None:
     """The event loop may block on a WAL write next, during which the other replicas must already be writing."""
-    loop, pool = asyncio.get_running_loop(), ChannelPool(token=None, client="test")
+    loop = asyncio.get_running_loop()
+    pool = ChannelPool(token=None, client="test")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         channel = pool.channel(f"127.0.0.1:{listener.getsockname()[1]}")
@@ -102,7 +103,8 @@ def test_completed_call_releases_its_callback() -> None:
             pass
 
     call = Call()
-    answer, remains = call.answer, weakref.ref(call)
+    answer = call.answer
+    remains = weakref.ref(call)
     answer.set_result(Reply(b"", memoryview(b"")))
     del call
     assert answer.done() and remains() is None

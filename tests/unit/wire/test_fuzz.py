@@ -131,7 +131,8 @@ class Fuzzer:
         )
 
     def spliced(self) -> bytes:
-        one, two = self.rng.choice(self.valid), self.rng.choice(self.valid)
+        one = self.rng.choice(self.valid)
+        two = self.rng.choice(self.valid)
         return one[: self.rng.randrange(len(one))] + two[self.rng.randrange(len(two)) :]
 
 
@@ -171,7 +172,8 @@ async def _malformed_streams() -> None:
     before = 0
     refused = 0
     for number in range(STREAMS):
-        connection, sink = ServerConnection(server, loop), Sink()
+        connection = ServerConnection(server, loop)
+        sink = Sink()
         connection.connection_made(sink)  # type: ignore[arg-type]
         feed(connection, fuzzer.stream(), rng)
         connection.flush()

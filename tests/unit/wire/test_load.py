@@ -26,7 +26,9 @@ from curve_storage.wire.messages import DEFAULT_MAX_META, MessageType, unpack_ch
 from curve_storage.wire.server import Request, Server
 from tests.support.frames import encode
 
-WRITE, READ, INFO = MessageType.CHUNK_WRITE, MessageType.CHUNK_READ, MessageType.CHUNK_INFO
+WRITE = MessageType.CHUNK_WRITE
+READ = MessageType.CHUNK_READ
+INFO = MessageType.CHUNK_INFO
 
 
 @asynccontextmanager
@@ -324,7 +326,8 @@ async def test_client_bounds_data_sent_to_a_server_that_does_not_read() -> None:
     data = bytes(4 * MiB)
     first = channel.call(WRITE, b"", data, timeout=60)
     await until(lambda: channel.connected)
-    calls, refused = [], []
+    calls = []
+    refused = []
     for _ in range(60):
         calls.append(channel.call(WRITE, b"", data, timeout=60))
         await asyncio.sleep(0)

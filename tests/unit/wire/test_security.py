@@ -25,7 +25,9 @@ from tests.support.certificates import Authority
 from tests.support.frames import encode
 from tests.support.idle_connections import idle_connections, is_closed
 
-INFO, BATCH, PING = MessageType.CHUNK_INFO, MessageType.FENCE, MessageType.PING
+INFO = MessageType.CHUNK_INFO
+BATCH = MessageType.FENCE
+PING = MessageType.PING
 
 
 @asynccontextmanager

@@ -16,9 +16,12 @@ TICKET = tickets.Ticket(1, 2, 3, 4, 5, 6, 4096, 100, 9.0)
 
 
 def test_ticket_is_valid_for_as_long_as_its_key_is_in_the_keyring(tmp_path: Path) -> None:
-    path, clock, keys = tmp_path / "keyring", ManualClock(), {"k1": b"1" * 32, "k2": b"2" * 32}
+    path = tmp_path / "keyring"
+    clock = ManualClock()
+    keys = {"k1": b"1" * 32, "k2": b"2" * 32}
     Keyring("k1", {"k1": keys["k1"]}).save(path)
-    issuer, chunkserver = Keyring.load(path, clock), Keyring.load(path, clock)
+    issuer = Keyring.load(path, clock)
+    chunkserver = Keyring.load(path, clock)
     old = tickets.sign(TICKET, issuer, READER)
     Keyring("k2", keys).save(path)
     clock.advance(2)

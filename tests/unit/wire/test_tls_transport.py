@@ -29,7 +29,9 @@ from tests.support.certificates import Authority
 from tests.support.frames import encode
 from tests.unit.wire.test_load import until
 
-WRITE, READ, PING = MessageType.CHUNK_WRITE, MessageType.CHUNK_READ, MessageType.PING
+WRITE = MessageType.CHUNK_WRITE
+READ = MessageType.CHUNK_READ
+PING = MessageType.PING
 DATA = BufferPool().take(MiB)
 DATA[:] = os.urandom(MiB)
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -215,7 +217,8 @@ async def test_connection_that_ends_within_a_frame_releases_everything(site: Sit
 
 
 async def test_reset_that_arrives_together_with_data_ends_the_connection(site: Site) -> None:
-    context, raw = build_context(site.files, "client"), socket.create_connection(("127.0.0.1", site.port), 30)
+    context = build_context(site.files, "client")
+    raw = socket.create_connection(("127.0.0.1", site.port), 30)
     with await asyncio.to_thread(context.wrap_socket, raw, server_hostname=SERVER_NAME) as client:
         await until(lambda: site.server.connections == 1)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -38,7 +38,8 @@ class SnapshotMetadataService(csi_pb2_grpc.SnapshotMetadataServicer):
     async def GetMetadataDelta(
         self, request: csi.GetMetadataDeltaRequest, context: Any
     ) -> AsyncIterator[csi.GetMetadataDeltaResponse]:
-        base, target = await self._get(request.base_snapshot_id), await self._get(request.target_snapshot_id)
+        base = await self._get(request.base_snapshot_id)
+        target = await self._get(request.target_snapshot_id)
         if base.volume_id != target.volume_id or base.sn >= target.sn:
             raise InvalidArgument(
                 f"cannot compare {target.volume_path}@{target.name} with {base.volume_path}@{base.name}",

@@ -32,7 +32,8 @@ class LocalSnapshots:
         self._rpc = backend.client.snapshots
 
     async def take(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
-        name, source = handles.stored_name(request.name), request.source_volume_id
+        name = handles.stored_name(request.name)
+        source = request.source_volume_id
         # The snapshot may exist although its volume has been deleted since.
         with suppress(NotFound):
             await sets.take_with_set(self._backend, name, source, request.parameters)

@@ -25,7 +25,8 @@ def condition(settings: ClusterSettings, observed: ObservedCluster, *, is_outdat
     if not settings.snapshotclone.location:
         text = "neither data nor metadata is backed up, because the cluster has no backup target: set spec.backup"
         return ConditionUpdate(CONDITION, False, NO_BACKUP_TARGET, text)
-    view, last = observed.backups, last_success(settings, observed)
+    view = observed.backups
+    last = last_success(settings, observed)
     since = f"the last successful backup was at {last}" if last else "there is no backup yet"
     if view.unknown:
         return ConditionUpdate(CONDITION, None, "ServiceUnavailable", f"{view.unknown}; {since}")

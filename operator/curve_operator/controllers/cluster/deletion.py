@@ -126,7 +126,8 @@ def _plan_wipe(settings: ClusterSettings, observed: ObservedCluster, plan: Plan)
     waiting = []
     remains = []
     for manifest in wipe_jobs(settings, observed):
-        name, node = manifest["metadata"]["name"], manifest["metadata"]["annotations"][names.ANNOTATION_NODE]
+        name = manifest["metadata"]["name"]
+        node = manifest["metadata"]["annotations"][names.ANNOTATION_NODE]
         job = observed.get("Job", name)
         if job is None:
             plan.add(Apply(manifest, f"cleanupConfirm requests that the cluster's data on {node} be wiped"))

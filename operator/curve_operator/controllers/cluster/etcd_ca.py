@@ -32,7 +32,8 @@ def plan_etcd_ca(
     """
     if not settings.tls or settings.etcd.external:
         return
-    name, desired = settings.etcd_ca_secret, _certificates(hosts)
+    name = settings.etcd_ca_secret
+    desired = _certificates(hosts)
     existing = {component: observed.get("Secret", settings.tls_secret(component)) for component, _ in desired}
     etcd_ca = parse_authority(observed.get("Secret", name) or {})
     if etcd_ca is None:
@@ -46,12 +47,14 @@ def plan_etcd_ca(
     # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
     expired = etcd_ca.current.certificate.not_valid_after_utc <= now
     if etcd_ca.upcoming and not expired and not _members_trust(observed, etcd_ca):
-        step, reason = etcd_ca, ""
+        step = etcd_ca
+        reason = ""
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
     started = _members_trust(observed, step)
     for component, sans in desired:
-        cert, key = data(existing[component], "tls.crt"), data(existing[component], "tls.key")
+        cert = data(existing[component], "tls.crt")
+        key = data(existing[component], "tls.key")
         # A CA that has replaced a lost one must not sign before every member has restarted with it.
         known = started or tls.is_signed_by(cert, etcd_ca)
         cause = (

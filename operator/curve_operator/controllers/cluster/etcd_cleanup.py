@@ -31,7 +31,8 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
     for each in membership.former:
         if each.name not in before:
             continue
-        reason, job = f"{each.name} is no longer an etcd member", rosters.wipe_job_name(each.name)
+        reason = f"{each.name} is no longer an etcd member"
+        job = rosters.wipe_job_name(each.name)
         workload = observed.get("StatefulSet", each.name)
         if workload is not None and workload["spec"].get("replicas") != 0:
             plan.add(Scale(each.name, 0, reason))

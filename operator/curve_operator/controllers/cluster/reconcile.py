@@ -75,7 +75,8 @@ class ClusterReconciler:
         )
 
     async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
-        namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+        namespace = resource["metadata"]["namespace"]
+        name = resource["metadata"]["name"]
         try:
             settings = parse_cluster(resource, default_image=self.image)
         except InvalidArgument as error:

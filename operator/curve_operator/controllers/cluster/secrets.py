@@ -41,7 +41,8 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     _plan_node_trust_bundle(settings, observed, step, plan)
     for component, sans in _certificates(settings):
         existing = observed.get("Secret", settings.tls_secret(component))
-        cert, key = data(existing, "tls.crt"), data(existing, "tls.key")
+        cert = data(existing, "tls.crt")
+        key = data(existing, "tls.key")
         cause = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
         if cause:
             plan.add(issue_certificate(settings, step, component, sans, cause))
@@ -70,7 +71,8 @@ def issue_certificate(
     keep: tuple[bytes, bytes] | None = None,
 ) -> IssueCertificate:
     """Return the action that writes a component's TLS Secret. With `keep`, only its trust bundle changes."""
-    secret, reason = settings.tls_secret(component), f"certificate of {component}: {cause}"
+    secret = settings.tls_secret(component)
+    reason = f"certificate of {component}: {cause}"
     return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason, keep)
 
 
@@ -138,7 +140,8 @@ def _trusted_certificates(settings: ClusterSettings, observed: ObservedCluster) 
 
 def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:
     """Return the CA stored in the Secret, or None if it is missing or malformed."""
-    cert, key = data(secret, "tls.crt"), data(secret, "tls.key")
+    cert = data(secret, "tls.crt")
+    key = data(secret, "tls.key")
     if not cert or not key:
         return None
     try:

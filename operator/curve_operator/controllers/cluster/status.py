@@ -225,7 +225,8 @@ def _capacity(observed: ObservedCluster) -> Capacity:
     mds = observed.mds
     if not mds.known:
         return Capacity.model_validate(observed.status.get("capacity") or {})
-    usable, used = mds.capacity, mds.used
+    usable = mds.capacity
+    used = mds.used
     return Capacity(
         total_bytes=usable,
         used_bytes=used,
@@ -265,7 +266,8 @@ def _count_filesystems_in_use(observed: ObservedCluster) -> int:
 def _disks(
     slots: Sequence[Slot], removed: Sequence[ExistingDaemon], observed: ObservedCluster, plan: Plan, now: datetime
 ) -> list[DiskStatus]:
-    known, before = match_daemon_ids(observed), status_entries(observed)
+    known = match_daemon_ids(observed)
+    before = status_entries(observed)
     found = [_disk(slot, observed) for slot in slots] + [
         DiskStatus(
             name=item.name,

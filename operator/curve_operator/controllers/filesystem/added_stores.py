@@ -24,10 +24,8 @@ def view_of(observed: ObservedFilesystem, number: int, volume_id: int = 0) -> Ob
 
     That file system appears not to exist yet. This lets the code that plans the first store plan the others too.
     """
-    items, name = (
-        observed.added_objects.get(number, ()),
-        names.added_store(observed.resource["metadata"]["name"], number),
-    )
+    items = observed.added_objects.get(number, ())
+    name = names.added_store(observed.resource["metadata"]["name"], number)
     return replace(
         observed,
         resource={"metadata": {**observed.resource["metadata"], "name": name}, "status": {"volumeId": volume_id}},
@@ -66,7 +64,8 @@ def _plan_tiering(
     desired: FilesystemSettings, observed: ObservedFilesystem, record: FilesystemRecord, plan: FilesystemPlan
 ) -> list[str]:
     """Plan the cold store, and return what is still pending."""
-    tiering, cold = desired.spec.tiering, record.stores.cold
+    tiering = desired.spec.tiering
+    cold = record.stores.cold
     if tiering is None:
         if cold is not None:
             plan.notes.append(
@@ -76,7 +75,8 @@ def _plan_tiering(
         return []
     if observed.cold_options_error:
         return [observed.cold_options_error]
-    location, seconds = bucket_location(tiering.s3), int(timedelta(days=tiering.after_days).total_seconds())
+    location = bucket_location(tiering.s3)
+    seconds = int(timedelta(days=tiering.after_days).total_seconds())
     entry = None if cold is None else record.stores.entries[cold]
     has_options = observed.reported.added_options.get(location) == observed.cold_options
     if entry is not None and (entry.location, entry.cold_after) == (location, seconds) and has_options:
@@ -93,7 +93,8 @@ def _plan_volumes(
     plan: FilesystemPlan,
 ) -> list[str]:
     """Plan the stores on volumes, adding or draining one at a time, and return what is still pending."""
-    table, reported = record.stores, observed.reported
+    table = record.stores
+    reported = observed.reported
     numbers = [desired.store_number(location) for location in table.locations(record.store)]
     phases = {number: entry.phase for number, entry in zip(numbers, table.entries, strict=True) if number is not None}
     pending = []
@@ -105,7 +106,8 @@ def _plan_volumes(
         elif plan_removal(observed, number, now, plan):
             pending.append(f"the volume of the drained store {numbers.index(number)} is being deleted")
     open_numbers = [number for number, phase in phases.items() if phase is StorePhase.OPEN]
-    wanted, new = desired.spec.object_server.stores, max(phases) + 1
+    wanted = desired.spec.object_server.stores
+    new = max(phases) + 1
     reason = f"objectServer.stores is {wanted}"
     if len(open_numbers) < wanted:
         location = desired.for_added_store(new).store
@@ -133,7 +135,8 @@ def _plan_servers(
 ) -> list[str]:
     """Plan the volume and the object servers of one store, and return why they are not ready."""
     assert observed.cluster is not None
-    settings, volume = desired.for_added_store(number), observed.reported.added_volumes.get(number)
+    settings = desired.for_added_store(number)
+    volume = observed.reported.added_volumes.get(number)
     path = names.store_volume(settings.name)
     if volume is None and has_data:
         return [
@@ -155,7 +158,8 @@ def plan_removal(
 
     Return whether anything remains to be deleted.
     """
-    view, reason = view_of(observed, number), "the store is no longer in use"
+    view = view_of(observed, number)
+    reason = "the store is no longer in use"
     for (kind, name), item in sorted(view.objects.items()):
         plan.add(Delete(item["apiVersion"], kind, name, reason))
     if view.objects or view.volume is None or keep_volume:

@@ -64,11 +64,13 @@ async def apply_plan(
     if not plan.actions and not plan.calls:
         return [], False
     metadata = observed.resource["metadata"]
-    name, namespace = metadata["name"], metadata["namespace"]
+    name = metadata["name"]
+    namespace = metadata["namespace"]
     current = await kube.get(names.API, names.FILESYSTEM_KIND, name, namespace)
     if current is None or current["metadata"]["uid"] != metadata["uid"]:
         return [], True
-    errors, changed = [], False
+    errors = []
+    changed = False
     for action in plan.actions:
         log.info(
             "applying a planned Kubernetes change to reconcile the file system",

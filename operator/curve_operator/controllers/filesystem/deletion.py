@@ -20,7 +20,8 @@ MDS_TIMEOUT = timedelta(minutes=2)
 def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
     """Describe everything that uses the file system or would be lost with it, such as mounts, files and snapshots."""
     found = []
-    reported, record = observed.reported, observed.own_record(desired.store)
+    reported = observed.reported
+    record = observed.own_record(desired.store)
     if volumes := observed.persistent_volumes:
         found.append(f"{len(volumes)} PersistentVolume(s) use the file system: {names.abbreviate(volumes)}")
     if record is not None and record.mounts:
@@ -75,7 +76,8 @@ def plan_teardown(
     desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
 ) -> None:
     """Delete the file system, then its pods, then its volume, and finally remove the finalizer."""
-    reported, own_store = observed.reported, desired.spec.s3 is None
+    reported = observed.reported
+    own_store = desired.spec.s3 is None
     reached = observed.cluster_resource is not None and not reported.error and not observed.is_from_other_cluster
     if reached:
         record = observed.own_record(desired.store)

@@ -46,7 +46,8 @@ def plan_object_servers(
     problem = plan_volume(desired, cluster, observed, plan)
     if problem is not None:
         return problem
-    name, labels = names.store_name(desired.name), names.store_labels(cluster.name, desired.name)
+    name = names.store_name(desired.name)
+    labels = names.store_labels(cluster.name, desired.name)
     config = configuration(desired, cluster, observed.volume.id if observed.volume else observed.status["volumeId"])
     config_map = {
         "apiVersion": "v1",
@@ -60,7 +61,8 @@ def plan_object_servers(
         "metadata": {"name": name, "labels": labels},
         "spec": {"selector": labels, "ports": [{"name": "data", "port": PORT, "targetPort": PORT, "protocol": "TCP"}]},
     }
-    pods, gate = _pod_options(desired, observed), _restart_blocker(cluster, observed)
+    pods = _pod_options(desired, observed)
+    gate = _restart_blocker(cluster, observed)
     max_unavailable = PODS if _is_confined_to_one_node(observed, pods) else 1
     budget = manifests.render(
         cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=max_unavailable
@@ -172,7 +174,8 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
 
 
 def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> Manifest:
-    name, labels = names.store_name(desired.name), names.store_labels(cluster.name, desired.name)
+    name = names.store_name(desired.name)
+    labels = names.store_labels(cluster.name, desired.name)
     values: dict[str, Any] = {
         "name": name,
         "labels": labels,

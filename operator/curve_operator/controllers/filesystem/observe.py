@@ -63,7 +63,8 @@ async def observe(
     kube: KubeClient, mds: MdsConnection, desired: FilesystemSettings, resource: Mapping[str, Any], image: str
 ) -> ObservedFilesystem:
     """Return the file system's observed state. An unreachable cluster is recorded in the result, not raised."""
-    namespace, cluster_name = desired.namespace, desired.spec.cluster_name
+    namespace = desired.namespace
+    cluster_name = desired.spec.cluster_name
     added = await _list_store_objects(kube, desired)
     first = added.pop(0, [])
     pods = [item for item in first if item["kind"] == "Pod"]

@@ -173,7 +173,8 @@ class ObservedFilesystem(ObservedResource):
 
         The ID in the status takes precedence over the labels, because a restore can lose labels but never changes IDs.
         """
-        volume, metadata = self.reported.volume, self.resource["metadata"]
+        volume = self.reported.volume
+        metadata = self.resource["metadata"]
         if volume is None or self.is_from_other_cluster:
             return None
         known = self.status.get("volumeId")

@@ -66,14 +66,17 @@ def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, 
     below_max_size = volume is not None and volume.size < desired.max_volume_size
     if below_max_size and report.capacity and report.limit == report.capacity:
         growth = "its volume cannot grow to objectServer.maxSize because the pool has no space"
-        reason, remedy = "PoolFull", f", and {growth}. Add disks, delete volumes or files, or empty the trash"
+        reason = "PoolFull"
+        remedy = f", and {growth}. Add disks, delete volumes or files, or empty the trash"
         if not report.nearly_full:
             return ConditionUpdate("SpaceAvailable", True, reason, f"the object store has free space, but {growth}")
     elif not report.nearly_full:
         return ConditionUpdate("SpaceAvailable", True, "Sufficient", "the object store is not short of space")
     elif desired.spec.s3 is not None:
-        reason, remedy = "NearlyFull", ". Raise the bucket's quota, or delete files"
+        reason = "NearlyFull"
+        remedy = ". Raise the bucket's quota, or delete files"
     else:
-        reason, remedy = "NearlyFull", ". Raise objectServer.maxSize, or delete files"
+        reason = "NearlyFull"
+        remedy = ". Raise objectServer.maxSize, or delete files"
     amount = f" ({format_size(report.free or 0)} of {format_size(report.capacity)} free)" if report.capacity else ""
     return ConditionUpdate("SpaceAvailable", False, reason, f"the object store is nearly full{amount}{remedy}")

@@ -30,7 +30,8 @@ def build_status(
     """
     before = FilesystemStatus.model_validate(observed.status)
     generation = int(observed.resource["metadata"].get("generation") or 0)
-    reported, record = observed.reported, observed.own_record(desired.store)
+    reported = observed.reported
+    record = observed.own_record(desired.store)
     created = record if record is not None and record.state == "ready" else None
     usage = reported.usage if created else None
     bad = {update.type: update.message for update in plan.conditions if update.ok is False}
@@ -38,14 +39,14 @@ def build_status(
     problems += [text for text in (reported.error, reported.store_error, reported.usage_error) if text]
     ready = usage is not None and not problems
     if observed.deleting:
-        phase, message = (
-            "Deleting",
-            f"deletion is waiting: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}",
-        )
+        phase = "Deleting"
+        message = f"deletion is waiting: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}"
     elif "Accepted" in bad:
-        phase, message = "Failed", bad["Accepted"]
+        phase = "Failed"
+        message = bad["Accepted"]
     elif ready:
-        phase, message = "Ready", next(iter([*errors, *bad.values()]), "the file system can be mounted")
+        phase = "Ready"
+        message = next(iter([*errors, *bad.values()]), "the file system can be mounted")
     else:
         started = names.FILESYSTEM_FINALIZER in observed.finalizers
         phase = "Unavailable" if before.id or created else "Creating" if started else "Pending"

@@ -20,7 +20,8 @@ def plan_volume(
     Return a StoreReady=False condition if they cannot use it. If the MDS is unreachable, object servers that already
     run are assumed to be unaffected.
     """
-    path, reported = names.store_volume(desired.name), observed.reported
+    path = names.store_volume(desired.name)
+    reported = observed.reported
     if not cluster.storage.enabled:
         text = (
             f"CurveCluster {cluster.name} has no chunkservers, so it cannot provide a volume for the data: delete "
@@ -70,7 +71,8 @@ def plan_volume(
 
 def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
     """Return instructions for getting back an object store's block volume that was deleted, renamed or lost."""
-    path, stray = names.store_volume(desired.name), observed.reported.stray
+    path = names.store_volume(desired.name)
+    stray = observed.reported.stray
     if stray is None:
         return (
             f"volume {path} with the file system's data is gone. If a restore has found it (curve metadata status): "
@@ -94,7 +96,8 @@ def _plan_missing(
     desired: FilesystemSettings, observed: ObservedFilesystem, size: int, plan: FilesystemPlan
 ) -> ConditionUpdate:
     """Plan the creation of the volume, unless it would replace one that held data."""
-    path, reported = names.store_volume(desired.name), observed.reported
+    path = names.store_volume(desired.name)
+    reported = observed.reported
     if observed.has_data(desired.store) or reported.sharing:
         return _store_not_ready("VolumeLost", recovery_advice(desired, observed))
     if text := adoption.adoption_advice(desired, observed):

@@ -68,7 +68,8 @@ async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedStat
 
 async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
     """Create, extend, label or delete an object store's block volume through the MDS."""
-    service, labels = mds.namespace, {VOLUME_LABEL: call.name}
+    service = mds.namespace
+    labels = {VOLUME_LABEL: call.name}
     match call:
         case CreateVolume():
             path = names.store_volume(call.name)

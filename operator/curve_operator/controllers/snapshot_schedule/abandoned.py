@@ -138,8 +138,11 @@ class SweepPlan:
 
 def parse_content(item: Mapping[str, Any]) -> Content | None:
     """Summarize a VolumeSnapshotContent, or return None if it is being deleted, is exempt, or is not a schedule's."""
-    metadata, spec, status = item["metadata"], item["spec"], item.get("status") or {}
-    reference, annotations = spec["volumeSnapshotRef"], metadata.get("annotations") or {}
+    metadata = item["metadata"]
+    spec = item["spec"]
+    status = item.get("status") or {}
+    reference = spec["volumeSnapshotRef"]
+    annotations = metadata.get("annotations") or {}
     match = _SCHEDULED_NAME.fullmatch(reference.get("name", ""))
     # One that an administrator or Velero has created for an existing snapshot has no volume handle.
     if (
@@ -177,7 +180,8 @@ def plan_sweep(
     """
     result = SweepPlan()
     for each in selection.contents:
-        keep, abandoned = _keep_of(selection.observed, each), ""
+        keep = _keep_of(selection.observed, each)
+        abandoned = ""
         if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"

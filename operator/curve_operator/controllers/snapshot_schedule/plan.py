@@ -95,7 +95,8 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
 
     Of several missed runs, only the last is made up for. Raises InvalidArgument for a bad schedule or time zone.
     """
-    metadata, spec = resource["metadata"], ScheduleSpec.model_validate(resource["spec"])
+    metadata = resource["metadata"]
+    spec = ScheduleSpec.model_validate(resource["spec"])
     status = ScheduleStatus.model_validate(resource.get("status") or {})
     due, following = runs_around(spec.schedule, spec.time_zone, now)
     changes: dict[str, Any] = {"claims": len(observed.claims), "snapshots": sum(s.ready for s in observed.snapshots)}
@@ -112,7 +113,8 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
-    run, create = status.last_schedule_time, list[dict[str, Any]]()
+    run = status.last_schedule_time
+    create = list[dict[str, Any]]()
     previous = run or metadata["creationTimestamp"]
     request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW)
     if timestamp(due) > previous or ages.is_future(previous):

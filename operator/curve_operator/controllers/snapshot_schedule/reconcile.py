@@ -99,7 +99,8 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         # The snapshots of a class that is missing or invalid are kept.
         with suppress(NotFound, InvalidArgument):
             found, missing = await _get_classes(kube, name)
-            classes[name], covered[name] = _parse_class(found[name]), [*found, missing]
+            classes[name] = _parse_class(found[name])
+            covered[name] = [*found, missing]
     managed = {
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
@@ -120,7 +121,8 @@ async def _list_specs(kube: KubeClient) -> dict[tuple[str, str], ScheduleSpec]:
 
 def _summarize_schedule(item: Manifest) -> Manifest:
     """Drop the parts of a schedule whose size a tenant controls. `oversized` means that its selector was among them."""
-    metadata, spec = item["metadata"], item["spec"]
+    metadata = item["metadata"]
+    spec = item["spec"]
     request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW, "")[: retention.MAX_VALUE_LENGTH]
     kept = {key: metadata[key] for key in ("name", "namespace", "generation", "creationTimestamp") if key in metadata}
     is_oversized = len(json.dumps(spec.get("selector"))) > _MAX_SELECTOR_BYTES
@@ -180,7 +182,8 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     failing = 0
     spent: dict[str, float] = defaultdict(float)
     for resource in random.sample(schedules, len(schedules)):
-        namespace, started = resource["metadata"]["namespace"], time.monotonic()
+        namespace = resource["metadata"]["namespace"]
+        started = time.monotonic()
         if spent[namespace] > SECONDS_PER_NAMESPACE:
             failing += (resource.get("status") or {}).get("phase") == "Failing"
             continue
@@ -201,7 +204,8 @@ async def _list_bound_volumes(kube: KubeClient) -> dict[str, Manifest]:
     """Return the `driver` and `handle` of each PersistentVolume that has a PVC, by the volume's name."""
 
     def summarize(item: Manifest) -> Manifest:
-        source, is_bound = item["spec"].get("csi", {}), item["status"].get("phase") == "Bound"
+        source = item["spec"].get("csi", {})
+        is_bound = item["status"].get("phase") == "Bound"
         return {
             "name": item["metadata"]["name"],
             "driver": source.get("driver", ""),
@@ -271,7 +275,8 @@ async def _observe(
     snapshots: list[retention.ScheduledSnapshot] = []
 
     def add_claim(item: Manifest) -> None:
-        own, volume = item["metadata"], volumes.get(item["spec"].get("volumeName"))
+        own = item["metadata"]
+        volume = volumes.get(item["spec"].get("volumeName"))
         is_bound = item["status"].get("phase") == "Bound" and not own.get("deletionTimestamp")
         if is_bound and volume and (class_name := by_driver.get(volume["driver"])):
             application = (own.get("labels") or {}).get(names.LABEL_INSTANCE, "")
@@ -360,7 +365,8 @@ async def _expire(
 
 async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
     """Add the Ready condition to the status, and write it if it has changed."""
-    metadata, message = resource["metadata"], status.message[: retention.MAX_MESSAGE_LENGTH]
+    metadata = resource["metadata"]
+    message = status.message[: retention.MAX_MESSAGE_LENGTH]
     ready = ConditionUpdate("Ready", status.phase != "Failing", status.phase, message)
     before = (resource.get("status") or {}).get("conditions") or []
     conditions = merge_conditions([ready], before, metadata["generation"], now)

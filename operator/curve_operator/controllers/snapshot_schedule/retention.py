@@ -88,12 +88,16 @@ def timestamp(time: datetime) -> str:
 
 def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
     """Summarize a VolumeSnapshot, or return None if it is being deleted or no schedule created it."""
-    metadata, spec, status = item["metadata"], item["spec"], item.get("status") or {}
+    metadata = item["metadata"]
+    spec = item["spec"]
+    status = item.get("status") or {}
     annotations = metadata.get("annotations") or {}
-    run, volume = annotations.get(ANNOTATION_RUN), annotations.get(ANNOTATION_VOLUME)
+    run = annotations.get(ANNOTATION_RUN)
+    volume = annotations.get(ANNOTATION_VOLUME)
     if not run or not volume or not spec["source"].get("persistentVolumeClaimName") or "deletionTimestamp" in metadata:
         return None
-    ready, error = bool(status.get("readyToUse")), (status.get("error") or {}).get("message", "")
+    ready = bool(status.get("readyToUse"))
+    error = (status.get("error") or {}).get("message", "")
     return ScheduledSnapshot(
         run=run[:MAX_VALUE_LENGTH],
         name=metadata["name"],

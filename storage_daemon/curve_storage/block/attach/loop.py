@@ -19,10 +19,16 @@ from struct import Struct
 
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InUse, NotFound
 
-_SET_STATUS, _GET_STATUS, _CLR_FD = 0x4C04, 0x4C05, 0x4C01
-_SET_CAPACITY, _CONFIGURE, _GET_FREE = 0x4C07, 0x4C0A, 0x4C82
+_SET_STATUS = 0x4C04
+_GET_STATUS = 0x4C05
+_CLR_FD = 0x4C01
+_SET_CAPACITY = 0x4C07
+_CONFIGURE = 0x4C0A
+_GET_FREE = 0x4C82
 _BLKFLSBUF = 0x1261
-_READ_ONLY, _AUTOCLEAR, _DIRECT_IO = 1, 4, 16
+_READ_ONLY = 1
+_AUTOCLEAR = 4
+_DIRECT_IO = 16
 
 # struct loop_info64: device inode rdevice offset sizelimit, number - - flags, names, key, init
 _INFO = Struct("<5Q4I64s64s32s2Q")
@@ -225,7 +231,8 @@ def detach(device: LoopDevice, *, force: bool = False, timeout: float = 2.0) -> 
     Raises:
         InUse: The device is still mounted or open, and `force` is false.
     """
-    waited, pause = 0.0, 0.02
+    waited = 0.0
+    pause = 0.02
     while True:
         if _try_detach(device):
             return
@@ -263,7 +270,8 @@ def _clear(device: LoopDevice, flags: int) -> None:
 
 def _holders(device: LoopDevice) -> list[str]:
     """Return the names of the devices that are stacked on the device or its partitions, such as logical volumes."""
-    block, names = device.sys / "block" / device.path.name, set()
+    block = device.sys / "block" / device.path.name
+    names = set()
     for holder in (*block.glob("holders/*"), *block.glob("loop*/holders/*")):
         try:
             names.add(f"/dev/mapper/{(holder / 'dm' / 'name').read_text().strip()}")

@@ -209,7 +209,8 @@ class Negotiation:
             if body:
                 _reply(out, option, OptionReply.ERR_INVALID)
                 return
-            name, description = self._export.name.encode(), self._export.description.encode()
+            name = self._export.name.encode()
+            description = self._export.description.encode()
             _reply(out, option, OptionReply.SERVER, len(name).to_bytes(4, "big") + name + description)
             _reply(out, option, OptionReply.ACK)
         elif option in (Option.INFO, Option.GO):

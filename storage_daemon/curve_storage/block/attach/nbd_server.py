@@ -229,7 +229,8 @@ class _Connection(asyncio.BufferedProtocol):
         if _RECEIVE_BUFFER_SIZE - self._end < _MIN_RECEIVE_SPACE:
             rest = bytes(self._receive_buffer[self._start : self._end])
             self._receive_buffer[: len(rest)] = rest
-            self._start, self._end = 0, len(rest)
+            self._start = 0
+            self._end = len(rest)
         return self._receive_buffer[self._end :]
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -238,7 +239,8 @@ class _Connection(asyncio.BufferedProtocol):
             if len(self._large):
                 return
             self._large = None
-            begin, self._large_request = self._large_request, None
+            begin = self._large_request
+            self._large_request = None
             assert begin is not None
             self._parsed_at = self._server.clock.monotonic()
             begin()
@@ -341,7 +343,8 @@ class _Connection(asyncio.BufferedProtocol):
         if arrived == length:
             begin()
         else:
-            self._large, self._large_request = view[arrived:], begin
+            self._large = view[arrived:]
+            self._large_request = begin
         return True
 
     def _validate(self, command: int, offset: int, length: int) -> int:
@@ -412,7 +415,8 @@ class _Connection(asyncio.BufferedProtocol):
     # -- Running requests
 
     async def _write(self, flags: int, cookie: int, offset: int, data: memoryview, buffer: bytearray | None) -> None:
-        clock, length = self._server.clock, len(data)
+        clock = self._server.clock
+        length = len(data)
         started = clock.monotonic()
         try:
             await self._device.write(offset, data)
@@ -488,8 +492,11 @@ class _Connection(asyncio.BufferedProtocol):
         self._out_size += len(piece)
 
     def _flush(self) -> None:
-        out, size = self._out, self._out_size
-        self._out, self._out_size, self._flush_due = [], 0, False
+        out = self._out
+        size = self._out_size
+        self._out = []
+        self._out_size = 0
+        self._flush_due = False
         if not out or self._transport.is_closing():
             return
         if size < _JOIN_BELOW:

@@ -80,7 +80,8 @@ class ChunkServer:
         await self._run(host)
 
     async def _open_disk(self) -> None:
-        config, daemon = self.config, self.daemon
+        config = self.config
+        daemon = self.daemon
         self.pool = ChunkPool(
             config.data / "pool", config.chunk_files, self._failed_in_thread, log_size=config.log.max_size
         )
@@ -116,7 +117,8 @@ class ChunkServer:
         return host
 
     async def _run(self, host: RaftHost) -> None:
-        config, daemon = self.config, self.daemon
+        config = self.config
+        daemon = self.daemon
         await daemon.replay(self.copysets)
         self.service.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))

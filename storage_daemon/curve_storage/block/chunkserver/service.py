@@ -615,7 +615,8 @@ class ChunkService:
                 where=where,
                 todo="Retry in a moment",
             )
-        first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
+        first = meta.offset // BLOCK_SIZE
+        count = meta.length // BLOCK_SIZE
         if copyset.has_deferred_writes and meta.chunk in copyset.deferred:
             request.reply(*await read_deferred_for_peer(copyset, meta, where))
             return

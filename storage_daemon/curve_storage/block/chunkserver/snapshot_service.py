@@ -118,7 +118,8 @@ class SnapshotService:
 
     async def _status(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
         await self._host.read_barrier(meta.group)
-        stacks, sizes = copyset.layers.stacks_of(meta.volume), Counter[int]()
+        stacks = copyset.layers.stacks_of(meta.volume)
+        sizes = Counter[int]()
         for stack in stacks:
             for layer in stack.layers:
                 sizes[layer.birth] += layer.size

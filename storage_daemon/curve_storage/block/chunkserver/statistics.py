@@ -58,7 +58,8 @@ class IoStatistics:
         for each request.
         """
         current = (now, self.reads, self.writes, self.bytes_read, self.bytes_written)
-        last, self._last = self._last, current
+        last = self._last
+        self._last = current
         self._read_bytes(self.bytes_read - (last[3] if last else 0))
         self._write_bytes(self.bytes_written - (last[4] if last else 0))
         if last is None or now <= last[0]:

@@ -132,7 +132,9 @@ class TicketService:
 def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
     """Combine the checksums of the margins from those of their blocks, without reading their data."""
     meta = read.meta
-    file, start, end = meta.chunk, meta.offset, meta.offset + meta.length
+    file = meta.chunk
+    start = meta.offset
+    end = meta.offset + meta.length
     if meta.volume in copyset.layers.volumes:
         blocks = mask_of(start - read.before, read.before + meta.length + read.after)
         places = locate(copyset, meta.chunk, meta.volume, PRESENT, blocks)

@@ -127,7 +127,8 @@ class BatchingDataPath(DataPath):
 
     def _send_all(self) -> None:
         self._send_scheduled = False
-        batches, self._queued = self._queued, {}
+        batches = self._queued
+        self._queued = {}
         for key, batch in batches.items():
             if batch.kind == _WRITE and batch.size < SEND_THRESHOLD_BYTES and self._writes_in_flight.get(batch.group):
                 self._queued[key] = batch
@@ -136,12 +137,16 @@ class BatchingDataPath(DataPath):
 
     def _send_waiting(self) -> None:
         """Send all queued batches now, so that they do not wait behind a slow batch whose leader may have changed."""
-        batches, self._queued = self._queued, {}
+        batches = self._queued
+        self._queued = {}
         for batch in batches.values():
             self._send(batch)
 
     def _send(self, batch: Batch) -> None:
-        group, writes, session, calls = batch.group, batch.kind == _WRITE, self._session, self.calls
+        group = batch.group
+        writes = batch.kind == _WRITE
+        session = self._session
+        calls = self.calls
         pending = PendingRequest(batch.kind, calls.route(group), None)
         if calls.fatal_error is not None or not calls.choose_target(pending):
             self._retry_individually(batch, None)
@@ -205,12 +210,15 @@ class BatchingDataPath(DataPath):
 
     async def _run_individually(self, batch: Batch, request: BatchedRequest, failure: FailedAttempt | None) -> None:
         """Run one request of a failed or unsent batch on its own, with retries, and call its callback."""
-        group, writes = batch.group, batch.kind == _WRITE
+        group = batch.group
+        writes = batch.kind == _WRITE
         sequence = self.sequence(group) if writes else None
         data: Buffer = b""
         problem: BaseException | None = None
         try:
-            chunk, offset, length = request.chunk, request.offset, request.length
+            chunk = request.chunk
+            offset = request.offset
+            length = request.length
             if writes:
                 await self.request(
                     _WRITE, group, chunk, offset, length, request.payload, sequence, request.seq, failure

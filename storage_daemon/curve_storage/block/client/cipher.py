@@ -62,10 +62,12 @@ class VolumeCipher:
 
     def _transform(self, offset: int, data: memoryview, *, encrypt: bool) -> memoryview:
         unit, prefix = divmod(offset, UNIT_BYTES)
-        length, done = len(data), 0
+        length = len(data)
+        done = 0
         result = memoryview(bytearray(length + _SPARE_BYTES))
         while done < length:
-            cipher, size = self._for_unit(unit), min(length - done, UNIT_BYTES - prefix)
+            cipher = self._for_unit(unit)
+            size = min(length - done, UNIT_BYTES - prefix)
             context = cipher.encryptor() if encrypt else cipher.decryptor()
             # OpenSSL takes the input of each call for a whole unit, so the prefix cannot be passed separately.
             if prefix:
@@ -74,5 +76,7 @@ class VolumeCipher:
                 result[:size] = self._output[prefix : prefix + size]
             else:
                 context.update_into(data[done : done + size], result[done:])
-            unit, prefix, done = unit + 1, 0, done + size
+            unit = unit + 1
+            prefix = 0
+            done = done + size
         return result[:length]

@@ -112,7 +112,8 @@ class DataPath:
                     seq = attempts.next_after(failed)
                     if isinstance(failed, OldSequence):
                         session.sn = max(session.sn, failed.sn)
-                sn, low = session.sn, sequence.low
+                sn = session.sn
+                low = sequence.low
             return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, sn, seq, low)
 
         expected_length = length if kind == _READ else ANY_LENGTH

@@ -45,8 +45,10 @@ class RestoreWaiter:
         """
         if earlier is not None:
             raise earlier
-        calls, backoff = self._calls, Backoff(0.05, 1.0)
-        key, deadline = calls.next_key(), calls.deadline()
+        calls = self._calls
+        backoff = Backoff(0.05, 1.0)
+        key = calls.next_key()
+        deadline = calls.deadline()
         request = backups_pb2.FetchRequest(volume_id=self._session.volume_id, chunk=chunk, offset=offset, length=length)
         try:
             while (problem := await self._fetch(request)) is not None:

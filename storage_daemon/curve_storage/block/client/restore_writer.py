@@ -53,7 +53,8 @@ class RestoreWriter:
 
     async def list_unrestored(self, segment: int) -> list[int]:
         """Return, for each chunk of a segment, the mask of the blocks that have not been copied from the backup yet."""
-        chunks, masks = await self._open(segment), dict[int, int]()
+        chunks = await self._open(segment)
+        masks = dict[int, int]()
         for group in sorted({group for group, _ in chunks}):
             ids = [chunk for owner, chunk in chunks if owner == group]
             reply = await self._call(MessageType.UNRESTORED, UnrestoredRequest(group, self._volume_id, ids), b"")

@@ -46,7 +46,8 @@ def chunks_of(segment: mds_pb2.Segment) -> Chunks:
 
 def pack(chunks: Chunks) -> bytes:
     """Encode a segment's (Raft group, chunk ID) list for the cache, compactly if the chunk IDs are consecutive."""
-    first, pool = chunks[0][1], split_group(chunks[0][0])[0]
+    first = chunks[0][1]
+    pool = split_group(chunks[0][0])[0]
     places = [split_group(group) for group, _ in chunks]
     ids = [chunk for _, chunk in chunks]
     if ids == list(range(first, first + len(ids))) and all(place[0] == pool for place in places):

@@ -88,7 +88,8 @@ class SnapshotReader:
     async def open(cls, cluster: Cluster, ref: pb.SnapshotRef, timeout: float | None = 60.0) -> SnapshotReader:
         """Open a snapshot, or raise NotFound. Each request is retried for `timeout` seconds."""
         reply = await cluster.mds.snapshots.Open(pb.OpenRequest(snapshot=ref), timeout=timeout)
-        ref, segments = _ref(reply.snapshot.volume_id, reply.snapshot.sn), {}
+        ref = _ref(reply.snapshot.volume_id, reply.snapshot.sn)
+        segments = {}
         while True:
             for each in reply.segments:
                 packed = segment_map.pack(segment_map.chunks_of(each.segment))
@@ -148,7 +149,8 @@ class SnapshotReader:
         return b"".join(pieces)
 
     async def _read_piece(self, start: int, end: int) -> Buffer:
-        chunks, length = self._chunks_of(start // SEGMENT_SIZE), end - start
+        chunks = self._chunks_of(start // SEGMENT_SIZE)
+        length = end - start
         if not chunks:
             return bytes(length)
         group, chunk = chunks[start % SEGMENT_SIZE // CHUNK_SIZE]
@@ -237,7 +239,8 @@ class SnapshotReader:
 
     async def _query(self, segment: int, base_sn: int | None) -> list[ChunkChange]:
         """Return one result for each chunk of a segment."""
-        chunks, first = self._chunks_of(segment), segment * CHUNKS_PER_SEGMENT
+        chunks = self._chunks_of(segment)
+        first = segment * CHUNKS_PER_SEGMENT
         if not chunks:
             return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
         found: dict[int, ChunkChanges] = {}

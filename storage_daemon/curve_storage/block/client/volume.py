@@ -88,7 +88,8 @@ class BlockVolume:
         self.read_only = session.read_only
         self.size = 0
         self.fenced = False
-        session.on_volume, session.on_lost = self._on_volume_update, self._on_session_lost
+        session.on_volume = self._on_volume_update
+        session.on_lost = self._on_session_lost
         self._calls = self._data.calls
         self._data.on_fenced = self._on_fenced
         self._on_volume_update(session.volume)
@@ -201,7 +202,8 @@ class BlockVolume:
             if chunks is None:
                 return []
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
-            route, seq = self._calls.route(group), self._data.sequence(group).next
+            route = self._calls.route(group)
+            seq = self._data.sequence(group).next
             if route.leader not in route.members:
                 return []
             ticket = Ticket(
@@ -564,7 +566,8 @@ class BlockVolume:
 
     def _on_fenced(self, error: Fenced) -> None:
         self.fenced = True
-        callbacks, self._fence_callbacks = self._fence_callbacks, []
+        callbacks = self._fence_callbacks
+        self._fence_callbacks = []
         for callback in callbacks:
             try:
                 callback()

@@ -131,7 +131,8 @@ def create(
     async def work(cluster: Cluster) -> list[pb.Backup]:
         default_name = source.rpartition("@")[2] if "@" in source else f"{datetime.now(UTC):%Y%m%d-%H%M%S}"
         settings = pb.CreateBackupRequest(name=name or default_name, labels=parse_labels(label or []), full=full)
-        requests, made = await _resolve_source(cluster, source), []
+        requests = await _resolve_source(cluster, source)
+        made = []
         async with connect_service(config) as client:
             listed = await client.list_backups(name=settings.name)
             finished = {each.id for each in listed if each.state == pb.STATE_DONE}

@@ -47,10 +47,13 @@ async def _wait_until_independent(client: MdsClient, volume: mds_pb2.Volume) -> 
 async def _copy(
     config: Path | None, client: MdsClient, source: snapshots_pb2.SnapshotRef, wanted: mds_pb2.CreateVolumeRequest
 ) -> mds_pb2.Volume:
-    volume, sn = source.volume, 0
+    volume = source.volume
+    sn = 0
     if source.name:
         snapshot = await client.snapshots.Get(source)
-        volume, sn, pool = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn, snapshot.pool
+        volume = mds_pb2.VolumeRef(id=snapshot.volume_id)
+        sn = snapshot.sn
+        pool = snapshot.pool
     else:
         pool = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume))).volume.pool
     target = backups_pb2.Target(

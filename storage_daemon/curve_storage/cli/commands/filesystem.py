@@ -119,7 +119,8 @@ def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
 
 
 def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
-    data, stores = message_to_dict(filesystem), StoreTable.decode(filesystem.store_table)
+    data = message_to_dict(filesystem)
+    stores = StoreTable.decode(filesystem.store_table)
     data.pop("store_table", None)
     data["stores"] = [stores.locations(filesystem.store)[each] for each in stores.active]
     return {**data, "mounts": [_plain_mount(each) for each in filesystem.mounts]}
@@ -499,7 +500,8 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
     """
 
     async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog, space.SpaceReport]:
-        whole, trees = await lifecycle.usage(cluster, name), await quotas.usages(cluster, name)
+        whole = await lifecycle.usage(cluster, name)
+        trees = await quotas.usages(cluster, name)
         return whole, trees, await lifecycle.backlog(cluster, name), await space.report(cluster, name)
 
     whole, trees, backlog, report = run_on_cluster(config, work)

@@ -52,7 +52,8 @@ def show_partitions(
 async def _describe(cluster: Cluster, name: str) -> list[dict[str, Any]]:
     rows = []
     async with lifecycle.admin_access(cluster, name) as (grant, metadata):
-        copysets, totals = await partitions.locate(cluster, grant.filesystem), await partitions.read_totals(metadata)
+        copysets = await partitions.locate(cluster, grant.filesystem)
+        totals = await partitions.read_totals(metadata)
         for number, copyset in enumerate(copysets):
             row: dict[str, Any] = {
                 "number": number,

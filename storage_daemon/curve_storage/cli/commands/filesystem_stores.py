@@ -57,7 +57,8 @@ def list_(name: NameArgument, config: ConfigOption = None, output: OutputOption 
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
         async with stores.administer(cluster, name) as admin:
-            table, rows = await admin.load(), []
+            table = await admin.load()
+            rows = []
             statuses = await stores.read_status(admin.stores)
             for store_id, entry in enumerate(table.entries):
                 status = statuses.get(store_id, stores.StoreStatus())

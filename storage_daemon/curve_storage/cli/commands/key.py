@@ -71,7 +71,8 @@ async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]
     in_store = {each.key: each for each in backups.keys} if backups else {}
     rows = []
     for name in sorted({*in_cluster, *in_store}):
-        use, stored = in_cluster.get(name, mds_pb2.KeyUse(key=name)), in_store.get(name, pb.KeyUse())
+        use = in_cluster.get(name, mds_pb2.KeyUse(key=name))
+        stored = in_store.get(name, pb.KeyUse())
         row = message_to_dict(use) | {
             "active": use.active or stored.active,
             "backups": stored.backups if backups else None,

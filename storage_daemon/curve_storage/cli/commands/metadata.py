@@ -62,7 +62,8 @@ def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
     config = load(SnapshotCloneConfig, path, {"CURVE_NAME": "restore", "CURVE_ADVERTISE": "localhost:1"})
     if config.store is None:
         raise no_store_error()
-    objects, sealer = open_store(config.store.location, PREFIX, config.store.read_options()), config.read_sealer()
+    objects = open_store(config.store.location, PREFIX, config.store.read_options())
+    sealer = config.read_sealer()
     return MetadataStore(objects, config.store.timeout, lambda: sealer), ClientConfig(mds=config.mds, tls=config.tls)
 
 
@@ -248,7 +249,8 @@ def adopt(
     config: ConfigOption = None,
 ) -> None:
     """Set the path, size and labels of a volume that a restore has found."""
-    volume, wanted = mds_pb2.VolumeRef(id=number), parse_size(volume_size) if volume_size else 0
+    volume = mds_pb2.VolumeRef(id=number)
+    wanted = parse_size(volume_size) if volume_size else 0
     labels = parse_labels(label or [])
 
     async def work(cluster: Cluster) -> None:

@@ -66,7 +66,8 @@ async def _wait(
     client: BackupClient, name: str, timeout: float, is_done: Callable[[pb.Replication], bool]
 ) -> pb.Replication:
     """Poll a replication until `is_done`, and print what it waits for whenever that changes."""
-    loop, shown = asyncio.get_running_loop(), ""
+    loop = asyncio.get_running_loop()
+    shown = ""
     deadline = loop.time() + timeout
     while True:
         replication: pb.Replication = await client.replications.Get(pb.ReplicationRef(name=name))

@@ -139,7 +139,8 @@ def diff(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List the byte ranges that were written or discarded between two snapshots."""
-    older, newer = snapshot_ref(base), snapshot_ref(target)
+    older = snapshot_ref(base)
+    newer = snapshot_ref(target)
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
         first = await cluster.mds.snapshots.Get(older)

@@ -61,7 +61,8 @@ def attached_nodes(data: dict[str, Any]) -> list[str]:
 
 
 def show_volume(data: dict[str, Any], output: Format) -> None:
-    limits, restore = data["throttle"], data["restore"]
+    limits = data["throttle"]
+    restore = data["restore"]
     limit_words = [f"{limits['iops']} IOPS"] if limits["iops"] else []
     if limits["bytes_per_second"]:
         limit_words.append(f"{format_size(limits['bytes_per_second'])}/s")

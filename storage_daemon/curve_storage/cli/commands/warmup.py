@@ -35,7 +35,8 @@ def warmup(
             print(f"warming up: {_format_share(done, total)}", file=sys.stderr)
 
     files = warming.check(path) if check else warming.warm_up(path, report_progress)
-    cached, total = sum(file.cached for file in files), sum(file.size for file in files)
+    cached = sum(file.cached for file in files)
+    total = sum(file.size for file in files)
     complete = sum(file.cached == file.size for file in files)
     show(
         {"files": len(files), "cached_files": complete, "bytes": total, "cached_bytes": cached},

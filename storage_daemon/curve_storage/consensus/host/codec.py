@@ -98,7 +98,8 @@ def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> list
         size = sum(entry.size for entry in entries)
         if count and (payload_size + size > max_payload or meta_size > _MAX_META):
             frames.append((_pack_header(head, count) + b"".join(parts), payload))
-            parts, payload = [], []
+            parts = []
+            payload = []
             meta_size = payload_size = count = 0
         parts.append(
             _pack_message(
@@ -157,7 +158,8 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     try:
         batch: _BatchFields = _unpack_batch(meta)
         _, _, count, source, destination, _ = batch
-        offset, taken = _BATCH_SIZE, 0
+        offset = _BATCH_SIZE
+        taken = 0
         for _ in range(count):
             fields: _MessageFields = _unpack_message(meta, offset)
             kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = fields

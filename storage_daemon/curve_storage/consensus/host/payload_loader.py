@@ -38,7 +38,8 @@ class PayloadLoader:
 
     def hold_back(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait for a payload stored outside the WAL, and return those to send now."""
-        queues, passing = self._queues.setdefault(group, {}), []
+        queues = self._queues.setdefault(group, {})
+        passing = []
         for message in messages:
             queue = queues.get(message.dst)
             if message.kind != APPEND:
@@ -62,7 +63,8 @@ class PayloadLoader:
 
     async def _drain(self, group: Group, member_id: int) -> None:
         """Send a member's queued appends. Raft notices those that are dropped, as if the network had lost them."""
-        host, queues = self._host, self._queues[group]
+        host = self._host
+        queues = self._queues[group]
         queue = queues[member_id]
         try:
             while queue:
@@ -83,7 +85,8 @@ class PayloadLoader:
 
     async def _load_entries(self, group: Group, message: Message) -> bool:
         """Replace a message's external entries with commands, and return whether it may still be sent."""
-        store, loaded = group.payloads, []
+        store = group.payloads
+        loaded = []
         for entry in message.entries or ():
             if entry.kind == EXTERNAL and store is not None:
                 async with self._slots:

@@ -274,7 +274,8 @@ class RaftHost:
         engine = self.engine
         if engine.outgoing:
             now = self._monotonic()
-            outgoing, engine.outgoing = engine.outgoing, {}
+            outgoing = engine.outgoing
+            engine.outgoing = {}
             for member_id, messages in outgoing.items():
                 self._post(member_id, messages, now)
         if not self.syncing:
@@ -361,7 +362,8 @@ class RaftHost:
     # --- time --------------------------------------------------------------------------------------------------------
 
     def _on_tick(self, now: float) -> None:
-        engine, peers = self.engine, self._peers
+        engine = self.engine
+        peers = self._peers
         if self._peers_changed:
             self._peers_changed = False
             members: set[int] = set()
@@ -535,7 +537,8 @@ class RaftHost:
 
     def take_changed_statuses(self) -> list[GroupStatus]:
         engine = self.engine
-        touched, engine.touched = engine.touched, set()
+        touched = engine.touched
+        engine.touched = set()
         return [engine.status(group) for group_id in touched if (group := engine.groups.get(group_id)) is not None]
 
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:

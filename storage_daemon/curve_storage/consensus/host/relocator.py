@@ -119,7 +119,8 @@ class Relocator:
 
         That is worthwhile if the WAL is nearly full and the copy frees at least twice its own size.
         """
-        wal, size = self._host.engine.log, self._host.config.log.segment_size
+        wal = self._host.engine.log
+        size = self._host.config.log.segment_size
         # Estimate the segments that the copy will fill, plus 50% for what other groups write in the meantime.
         copies = total * 3 // (2 * size) + 1
         return (

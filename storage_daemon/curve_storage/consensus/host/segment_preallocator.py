@@ -51,7 +51,8 @@ class SegmentPreallocator:
             self._host.spawn(self._recycle(), "recycle-segments")
 
     async def _recycle(self) -> None:
-        host, used = self._host, self._used
+        host = self._host
+        used = self._used
         try:
             while used:
                 file = used.popleft()

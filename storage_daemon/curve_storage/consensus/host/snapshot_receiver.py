@@ -182,7 +182,9 @@ class SnapshotReceiver:
     async def _install(self, incoming: _Incoming) -> int:
         """Switch the state machine and the log to the snapshot, and return the index that the replica has reached."""
         host = self._host
-        engine, group, begin = host.engine, incoming.group, incoming.begin
+        engine = host.engine
+        group = incoming.group
+        begin = incoming.begin
         # Wait while the WAL is full. Otherwise the record that begins the installation would queue behind all other
         # writes, and the group could not be checkpointed during that time, although it may be the one that keeps the
         # WAL full.

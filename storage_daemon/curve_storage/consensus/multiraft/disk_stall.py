@@ -53,7 +53,8 @@ class DiskStall:
     def watch(self, groups: Collection[Group], now: float) -> None:
         """Declare a stalled disk healthy again once no WAL write has been slow for five election timeouts."""
         if self.writing is not self._seen:
-            self._seen, self._since = self.writing, now
+            self._seen = self.writing
+            self._since = now
         elif self.writing is not None and now - self._since > self._slow:
             self._slow_at = now
         if now - self._slow_at > self._probation:

@@ -199,13 +199,15 @@ class MultiRaftEngine:
 
         Groups are scanned only if a deadline has passed or the process was paused.
         """
-        before, self._ticked = self._ticked, now
+        before = self._ticked
+        self._ticked = now
         paused = now - before > self._config.pause
         if self._stall.hangs:
             self._stall.watch(self.groups.values(), now)
         if now < self.due and not paused:
             return
-        due, hangs = now + _MAX_TICK_INTERVAL_SECONDS, False
+        due = now + _MAX_TICK_INTERVAL_SECONDS
+        hangs = False
         for group in self.groups.values():
             raft = group.raft
             if raft is None:
@@ -259,7 +261,8 @@ class MultiRaftEngine:
 
         Raises NotFound, Corruption or NotLeader.
         """
-        raft, replica = self.raft_of(group), self.groups[group]
+        raft = self.raft_of(group)
+        replica = self.groups[group]
         if replica.halt is not None:
             raise NotLeader(replica.halt.reason, where=f"group {group}", todo="Send the request to another replica")
         read_id = raft.read(now)
@@ -324,7 +327,8 @@ class MultiRaftEngine:
         rounds = 0
         while self._dirty:
             rounds += 1
-            dirty, self._dirty = self._dirty, []
+            dirty = self._dirty
+            self._dirty = []
             committed: list[tuple[Group, Raft, list[LogEntry]]] = []
             for group in dirty:
                 group.dirty = False
@@ -405,16 +409,20 @@ class MultiRaftEngine:
 
     def _save(self, group: Group, raft: Raft, ready: Ready) -> None:
         """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""
-        hard, entries, start = ready.hard_state, ready.entries, 0
+        hard = ready.hard_state
+        entries = ready.entries
+        start = 0
         for position, entry in enumerate(entries):
             if entry.size >= group.min_external_bytes and (write := self._place(group, raft, entry)) is not None:
                 self.log.save(group.log, hard, entries[start:position], None)
                 self.log.save_external(group.log, entry, write)
-                hard, start = None, position + 1
+                hard = None
+                start = position + 1
         self.log.save(group.log, hard, entries[start:] if start else entries, (group, ready.number))
 
     def _place(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
-        log, store = raft.log, group.payloads
+        log = raft.log
+        store = group.payloads
         first = log.applied + 1
         if store is None or entry.kind != COMMAND or group.installing:
             return None
@@ -424,7 +432,8 @@ class MultiRaftEngine:
 
     def _propose_queued(self, group: Group, raft: Raft, now: float) -> None:
         """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
-        queue, group.queue = group.queue, []
+        queue = group.queue
+        group.queue = []
         try:
             index = raft.propose([(header, payload) for header, payload, _ in queue], now)
         except NotLeader as error:
@@ -501,13 +510,16 @@ class MultiRaftEngine:
     def _abort(self, group: Group, reason: str) -> None:
         """Fail the group's pending requests: with Aborted if they may have taken effect, otherwise with NotLeader."""
         where = f"group {group.id}"
-        pending, group.pending = group.pending, deque()
+        pending = group.pending
+        group.pending = deque()
         for _, _, token in pending:
             self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
-        queue, group.queue = group.queue, []
+        queue = group.queue
+        group.queue = []
         for _header, _payload, token in queue:
             self._listener.failed(token, NotLeader(reason, where=where, todo="Send the request to the leader"))
-        reads, group.reads = group.reads, {}
+        reads = group.reads
+        group.reads = {}
         if group.raft is not None and self.groups.get(group.id) is group:
             # The Raft core is still running and will report these reads as failed.
             group.reads = reads
@@ -588,7 +600,8 @@ class MultiRaftEngine:
         self._limit_external_entries(group)
 
     def _limit_external_entries(self, group: Group) -> None:
-        log, raft = group.log, group.raft
+        log = group.log
+        raft = group.raft
         if log.external and raft is not None:
             releasable = log.releasable()
             covered = [index for index in log.external_indexes() if index <= releasable]
@@ -618,7 +631,8 @@ class MultiRaftEngine:
         if raft.role is Role.LEADER:
             match = {member_id: progress.match for member_id, progress in raft.leadership.replication.progress.items()}
             match[self.member_id] = raft.log.persisted
-        log, change = raft.log, raft.leadership.change
+        log = raft.log
+        change = raft.leadership.change
         return GroupStatus(
             group.id, raft.role, raft.term, raft.leader, log.commit, log.applied, log.base + 1, log.last,
             log.membership, match, change.state, change.error, False, raft.hibernating,

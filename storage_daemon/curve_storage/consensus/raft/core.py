@@ -281,7 +281,8 @@ class Raft:
             self._reset_election_timer()
 
     def _on_vote_reply(self, message: Message) -> None:
-        election, src = self.election, message.src
+        election = self.election
+        src = message.src
         pre = message.kind == PREVOTE_REPLY
         if message.reject:
             if self.role is Role.LEADER:

@@ -47,7 +47,8 @@ class Election:
     def start_timer(self) -> float:
         """Set the election timer for a member that has just started."""
         self.reset_timer(True)
-        config, now = self.config, self.clock.now
+        config = self.config
+        now = self.clock.now
         # Campaign as soon as any lease from before the restart has expired. If there is a leader, its heartbeat arrives
         # sooner.
         lease = max(config.lease, config.former_lease)
@@ -101,7 +102,8 @@ class Election:
         In the latter case the others may need its vote while lacking its last entries, so only it could win (Raft
         dissertation §4.2.2).
         """
-        log, member_id = self.log, self.out.member_id
+        log = self.log
+        member_id = self.out.member_id
         if is_voter(log.membership, member_id):
             return True
         return log.config_index > log.commit and is_voter(log.membership_at(log.config_index - 1), member_id)
@@ -109,7 +111,8 @@ class Election:
     def request_votes(self, kind: int) -> float:
         """Request pre-votes for the next term or votes for the current one, and set a short retry timer."""
         self.due = self.clock.now + self.config.election_timeout * (0.15 + 0.3 * self.rng.random())
-        log, out = self.log, self.out
+        log = self.log
+        out = self.out
         term = out.term + 1 if kind == PREVOTE else out.term
         forced = self.forced
         if kind == PREVOTE:

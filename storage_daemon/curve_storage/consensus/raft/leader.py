@@ -262,7 +262,8 @@ class Leadership:
         Raises:
             FailedPrecondition: The target is not a voter, or another transfer is in progress.
         """
-        log, transfer = self.log, self.transfer
+        log = self.log
+        transfer = self.transfer
         if transfer.to == to or to == self.out.member_id:
             return False
         if not is_voter(log.membership, to) or to not in self.replication.progress:
@@ -298,7 +299,8 @@ class Leadership:
         self.commit_due = False
         if not self.replication.advance_commit():
             return True
-        previous, self._config_committed = self._config_committed, self.log.commit
+        previous = self._config_committed
+        self._config_committed = self.log.commit
         if self.reads.early and self.log.commit >= self.replication.term_start:
             self.reads.start_early()
             self.send_due = self.send_due or self.reads.round_due

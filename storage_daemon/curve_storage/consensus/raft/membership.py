@@ -147,9 +147,11 @@ class MembershipChange:
 
     def _learner_failure(self, member_id: int, progress: Progress) -> str:
         """Return why the leader should stop waiting for this learner, or an empty string to keep waiting."""
-        now, timeout = self.clock.now, self.config.change_timeout
+        now = self.clock.now
+        timeout = self.config.change_timeout
         if progress.match > progress.observed_match or progress.match == self.log.last:
-            progress.observed_match, progress.advanced = progress.match, now
+            progress.observed_match = progress.match
+            progress.advanced = now
         if now - progress.active > timeout:
             return f"has not answered for {timeout:.0f} s"
         if now - progress.advanced > _NO_PROGRESS_TIMEOUT_FACTOR * timeout and member_id not in self.replication.queued:

@@ -35,7 +35,10 @@ class ReadyBuilder:
         self._membership: Membership | None = None
 
     def collect(self, role: Role, leader: int) -> Ready | None:
-        log, out, reads, replication = self.log, self.out, self.reads, self.replication
+        log = self.log
+        out = self.out
+        reads = self.reads
+        replication = self.replication
         membership = log.membership
         save = out.changed or log.unstable <= log.last
         apply = log.commit > log.applying < log.persisted and not (self.hold_apply or self.paused)
@@ -58,18 +61,24 @@ class ReadyBuilder:
                 result.hard_state = out.take_hard_state(self._number)
             result.entries = log.take_unstable(self._number)
         if out.messages:
-            result.messages, out.messages = out.messages, []
+            result.messages = out.messages
+            out.messages = []
         if apply:
             result.committed = log.take_committed(self.config.max_apply_bytes, self.config.max_apply_entries)
         if reads.done:
-            result.reads, reads.done = reads.done, []
+            result.reads = reads.done
+            reads.done = []
         if reads.failed:
-            result.failed_reads, reads.failed = reads.failed, []
+            result.failed_reads = reads.failed
+            reads.failed = []
         if not same:
-            self._role, self._term, self._leader = role, out.term, leader
+            self._role = role
+            self._term = out.term
+            self._leader = leader
             result.role = RoleChange(role, out.term, leader)
         if membership is not self._membership:
             self._membership = result.membership = membership
         if replication.snapshots:
-            result.snapshots, replication.snapshots = replication.snapshots, []
+            result.snapshots = replication.snapshots
+            replication.snapshots = []
         return result

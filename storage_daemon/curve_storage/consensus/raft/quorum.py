@@ -14,7 +14,9 @@ def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
     """
     count = len(voters)
     if count == 3:
-        a, b, c = value(voters[0]), value(voters[1]), value(voters[2])
+        a = value(voters[0])
+        b = value(voters[1])
+        c = value(voters[2])
         if a > b:
             a, b = b, a
         return b if c > b else (a if c < a else c)

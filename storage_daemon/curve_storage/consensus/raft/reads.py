@@ -111,7 +111,8 @@ class LinearizableReads:
 
     def start_early(self) -> None:
         """Start the reads that waited for the new leader to commit its first entry and learn the commit index."""
-        early, self.early = self.early, []
+        early = self.early
+        self.early = []
         for read_id in early:
             self._await_quorum(read_id)
 

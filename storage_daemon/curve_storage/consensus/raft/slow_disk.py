@@ -39,9 +39,12 @@ class SlowDiskDetector:
 
     def check_slow(self) -> bool:
         """Update the measurement and return whether the local disk is too slow. Called at each heartbeat."""
-        log, now = self.log, self.clock.now
+        log = self.log
+        now = self.clock.now
         if log.persisted >= self._index:
-            self._index, self._since, self._quorum_took = log.last, now, 0.0
+            self._index = log.last
+            self._since = now
+            self._quorum_took = 0.0
             return False
         took = now - self._since
         if not self._quorum_took and log.commit >= self._index:

@@ -162,9 +162,11 @@ class LogAppender:
         file = self.pool.take()
         if file is None:
             return False
-        sequence, end = 1, 0
+        sequence = 1
+        end = 0
         if self.segments:
-            sequence, end = self._current.sequence + 1, self._current.tail
+            sequence = self._current.sequence + 1
+            end = self._current.tail
             self._close_part()
         segment = self._current = WalSegment(sequence, self._salt(), file)
         self.segments.append(segment)
@@ -187,7 +189,8 @@ class LogAppender:
             self._buffers = []
 
     def _write_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
-        header, payload = entry.header, entry.payload
+        header = entry.header
+        payload = entry.payload
         segment = self._current
         log.chain += 1
         head = (

@@ -125,7 +125,8 @@ class GroupLog:
         else:
             at = bisect_right(self.runs, (index + 1, 1 << 62)) - 1
             self.runs = [(index + 1, self.runs[at][1]), *self.runs[at + 1 :]]
-        self.base_index, self.base_term = index, term
+        self.base_index = index
+        self.base_term = term
         self.drop_old_configs()
 
     def drop_old_configs(self) -> None:
@@ -191,7 +192,8 @@ class GroupLog:
             terms.append((last + 1, self.term_at(last + 1)))
         later = [run for run in self.runs if run[0] > last + 1]
         self.runs = [run for at, run in enumerate(terms) if not at or terms[at - 1][1] != run[1]] + later
-        self.base_index, self.base_term = first - 1, previous_term
+        self.base_index = first - 1
+        self.base_term = previous_term
 
     # --- queries ---------------------------------------------------------------------------------------------------
 
@@ -242,7 +244,8 @@ class GroupLog:
 
         All earlier entries have been discarded.
         """
-        self.term, self.vote = state.term, state.vote
+        self.term = state.term
+        self.vote = state.vote
         self.reset(state.last_index, state.last_term)
         self.configs = [(index, unpack_membership(data)) for index, data in state.configs]
         self.corrupt = state.corrupt
@@ -305,7 +308,8 @@ class GroupLog:
         return lambda: [self._read_one(*place) for place in positions]
 
     def _read_one(self, index: int, position: int, length: int) -> LogEntry:
-        segment, offset = position >> 32, position & 0xFFFFFFFF
+        segment = position >> 32
+        offset = position & 0xFFFFFFFF
         try:
             data = memoryview(self._files(segment).read(offset, length))
         except CurveError as error:

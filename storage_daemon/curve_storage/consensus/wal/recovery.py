@@ -404,7 +404,8 @@ class _Replay:
             state = unpack_state(header)
             if log.chain != record.chain or log.last_index != state.last_index:
                 log.corrupt = log.corrupt or f"a record before {segment.file.name} is damaged"
-            log.term, log.vote = state.term, state.vote
+            log.term = state.term
+            log.vote = state.vote
             log.corrupt = log.corrupt or state.corrupt
             log.chain = record.chain
         else:
@@ -452,7 +453,8 @@ class _Replay:
 
         Raises Corruption or Internal if the record is inconsistent with the group's log.
         """
-        group, index = log.group, record.position
+        group = log.group
+        index = record.position
         copies = self._copies.get(group)
         if record.type == COPY:
             if copies is None or copies.next != index:

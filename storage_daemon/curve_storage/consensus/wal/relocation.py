@@ -52,7 +52,8 @@ class RelocatingAppender(LogAppender):
             return False
         self._close_part()
         segment = self._current
-        start, chain = segment.tail, log.chain + 1
+        start = segment.tail
+        chain = log.chain + 1
         log.chain += 1
         segment.tail += 2 * HEADER_SIZE
         self._batch.parts.append((segment.file, segment.tail, self._buffers))
@@ -61,11 +62,13 @@ class RelocatingAppender(LogAppender):
             moves.append((entry.index, log.position_of(entry.index), segment.sequence << 32 | segment.tail))
             self._write_entry(log, entry, length)
         self._close_part()
-        end, segment.tail = segment.tail, start
+        end = segment.tail
+        segment.tail = start
         self._batch.parts.append((segment.file, start, self._buffers))
         self._write(BATCH)
         self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
-        self._buffers, segment.tail = [], end
+        self._buffers = []
+        segment.tail = end
         # Start another batch after the entries, so that recovery never mistakes damage to them for a torn write.
         self._reserve_space(0)
         self._release_after(log.group, first - 1)
@@ -91,7 +94,8 @@ class RelocatingAppender(LogAppender):
 
         The entries must be durable, and the copy must not have been cancelled.
         """
-        log, group = copying.log, copying.log.group
+        log = copying.log
+        group = copying.log.group
         for count, entry in enumerate(entries):
             length = record_length(len(entry.header), len(entry.payload))
             if not self._reserve_space(HEADER_SIZE + length):

@@ -270,7 +270,8 @@ class SharedLog(RelocatingAppender):
         if not self._batch.parts and not self._batch.tokens:
             return None
         self._close_part()
-        batch, self._batch = self._batch, WalBatch()
+        batch = self._batch
+        self._batch = WalBatch()
         batch.sequence = self._current.sequence
         batch.size = sum(len(buffer) for _, _, buffers in batch.parts for buffer in buffers)
         return batch
@@ -303,7 +304,8 @@ class SharedLog(RelocatingAppender):
         position = (self._current.sequence, self._current.tail)
         if self._waiting or self._batch.parts or position == self._marked_at:
             return False
-        was_idle, self._idle_position = position == self._idle_position, position
+        was_idle = position == self._idle_position
+        self._idle_position = position
         # If the segment is full, the start of the next segment provides the evidence.
         if not was_idle or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False

@@ -90,7 +90,8 @@ class AdaptiveLogWriter:
 
     def write_pending(self) -> None:
         """If a WAL batch is scheduled to be written on the event loop, write it immediately instead."""
-        batch, self._inline_batch = self._inline_batch, None
+        batch = self._inline_batch
+        self._inline_batch = None
         if batch is not None:
             self._done(batch, *_write(batch))
 

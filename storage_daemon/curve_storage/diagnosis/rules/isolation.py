@@ -24,7 +24,8 @@ def check_isolation(state: ClusterState, objects: Kubernetes) -> Iterator[Findin
     workload_nodes = {pod.node for pod in objects.pods if pod.node and not pod.component}
     exposed = [pod for pod in objects.pods if pod.component not in _WITHOUT_KEYS and pod.node in workload_nodes]
     if exposed:
-        pods, nodes = sorted(pod.name for pod in exposed), sorted({pod.node for pod in exposed})
+        pods = sorted(pod.name for pod in exposed)
+        nodes = sorted({pod.node for pod in exposed})
         yield make_finding("credentials_on_workload_node", "cluster", f"{format_names(pods)} on {format_names(nodes)}")
     tenants: dict[str, set[str]] = defaultdict(set)
     for volume in state.volumes:

@@ -40,7 +40,8 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             yield make_finding(code, f"claim/{claim.key}", evidence, [claim.key], name=name, places=places)
     for snapshot in objects.snapshots:
         if snapshot.error and not snapshot.ready:
-            subject, source = f"{snapshot.namespace}/{snapshot.name}", f"{snapshot.namespace}/{snapshot.claim}"
+            subject = f"{snapshot.namespace}/{snapshot.name}"
+            source = f"{snapshot.namespace}/{snapshot.claim}"
             yield make_finding("snapshot_failed", f"snapshot/{subject}", snapshot.error, [source], name=subject)
     for each in objects.conditions:
         # `doctor` gives advice about a missing backup target.
@@ -48,14 +49,17 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             yield _report_condition(each)
     for pod in objects.pods:
         if pod.component and not pod.ready and pod.problem and state.time - pod.created > _STARTUP_SECONDS:
-            evidence, places = f"pod {pod.name}: {pod.problem}", [pod.place] if pod.node else []
+            evidence = f"pod {pod.name}: {pod.problem}"
+            places = [pod.place] if pod.node else []
             yield make_finding("pod_not_ready", f"pod/{pod.name}", evidence, name=pod.name, places=places)
 
 
 def _report_condition(condition: Condition) -> Finding:
-    code, name = "resource_not_ready", f"{condition.kind} {condition.name}"
+    code = "resource_not_ready"
+    name = f"{condition.kind} {condition.name}"
     if condition.kind == "CurveSnapshotSchedule":
-        code, name = "schedule_failing", f"{condition.namespace}/{condition.name}"
+        code = "schedule_failing"
+        name = f"{condition.namespace}/{condition.name}"
     elif condition.type == "BackedUp":
         code = "metadata_backup_failed"
     elif condition.type == "Ready" and condition.kind in ("CurveCluster", "CurveFilesystem"):

@@ -16,7 +16,8 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     if state.status is None:
         yield _report_outage(state)
         return
-    disks, pools = {disk.id: disk for disk in state.disks}, {pool.id: pool.name for pool in state.pools}
+    disks = {disk.id: disk for disk in state.disks}
+    pools = {pool.id: pool.name for pool in state.pools}
     running = set(disk_ids(state).values())
     for reason in (*state.status.reasons, *state.status.notices):
         code = reason.code if reason.code in entries() else "other_reason"
@@ -38,9 +39,13 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
 
 
 def _report_outage(state: ClusterState) -> Finding:
-    code, evidence, components = "mds_unreachable", state.unknown.get("status", ""), ["etcd", "mds"]
+    code = "mds_unreachable"
+    evidence = state.unknown.get("status", "")
+    components = ["etcd", "mds"]
     if (etcd_up := state.values("curve_mds_etcd_up")) and not any(etcd_up):
-        code, evidence, components = "etcd_unavailable", "no running MDS gets an answer from etcd", ["etcd"]
+        code = "etcd_unavailable"
+        evidence = "no running MDS gets an answer from etcd"
+        components = ["etcd"]
     pods = state.kubernetes.pods if state.kubernetes else []
     # Without a failed pod, the place is one that no node contains.
     places = [pod.place for pod in pods if pod.component in components and pod.node and not pod.ready] or ["cluster"]

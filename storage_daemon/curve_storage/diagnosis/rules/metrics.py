@@ -65,7 +65,8 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
     found: dict[tuple[str, str], set[str]] = defaultdict(set)
     for metric in ("curve_volume_condition", "curve_fs_mount_condition"):
         for scrape, series, value in state.select(metric):
-            labels, node = series.labels, scrape.target.node
+            labels = series.labels
+            node = scrape.target.node
             if value and labels["condition"] in ("stalled", "fenced", "failed", "broken"):
                 claims = found[labels["condition"], node]
                 if "filesystem" in labels:
@@ -76,7 +77,8 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
 
 
 def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
-    lasting, names = _find_conditions(before), state.names_by_id()
+    lasting = _find_conditions(before)
+    names = state.names_by_id()
     for scrape, series, age in state.select("curve_volume_oldest_request_seconds"):
         if age >= _LONG_STALL_SECONDS and series.labels["volume"] in names:
             lasting["stalled", scrape.target.node].add(names[series.labels["volume"]])

@@ -42,7 +42,8 @@ def _find_leaderless(state: ClusterState) -> set[tuple[int, ...]]:
 
 def _find_unanswered(state: ClusterState, before: ClusterState) -> dict[str, set[str]]:
     """Return the block volumes of each node whose requests have waited long, but not on a chunkserver."""
-    loads, ids = measure_disks(before, state), disk_ids(state)
+    loads = measure_disks(before, state)
+    ids = disk_ids(state)
     holding = {ids.get(scrape.target.name) for scrape, _, count in state.select("curve_wire_server_inflight") if count}
     responsive = {disk for disk, load in loads.items() if disk not in holding or load.syncs}
     busy = set(state.volumes_on(lambda each: not responsive.issuperset(each.disks)))

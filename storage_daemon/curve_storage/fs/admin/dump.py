@@ -63,7 +63,9 @@ async def export_pages(metadata: RemoteMetadataClient, filesystem: int) -> Async
     for partition_ino in metadata.partition_inos:
         # This query raises an error if the partition does not exist, whereas an export would just be empty.
         await metadata.query(partition_ino, GetUsage())
-        prefix, view, after = keys.prefix(filesystem, partition_ino >> INO_BITS), secrets.randbits(63), b""
+        prefix = keys.prefix(filesystem, partition_ino >> INO_BITS)
+        view = secrets.randbits(63)
+        after = b""
         while (
             reply := await metadata.query(partition_ino, ExportPage(view, after), expected=(errno.ESTALE, errno.EBUSY))
         ).pairs:
@@ -148,7 +150,9 @@ def read(path: Path, kv_store: KvStore) -> list[Partition]:
 
     Raises Corruption, NewerVersion, InvalidArgument or OSError.
     """
-    reader, prefixes, where = dump_format.DumpReader(str(path)), set[bytes](), str(path)
+    reader = dump_format.DumpReader(str(path))
+    prefixes = set[bytes]()
+    where = str(path)
     with open(path, "rb") as file:
         while data := file.read(MiB):
             pairs = reader.feed(data)
@@ -200,14 +204,16 @@ async def restore(
             todo=f"Choose another name. If an earlier import failed, delete it first: curve fs delete {name}",
         )
     with temporary_store() as kv_store:
-        partitions, incomplete = read(path, kv_store), set[int]()
+        partitions = read(path, kv_store)
+        incomplete = set[int]()
         for problem in chain.from_iterable(map(consistency.find_problems, partitions)):
             raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
         abandon_unlisted_snapshots(kv_store, partitions)
         if any(next(_iter_objects(each), None) for each in partitions):
             await _check_sources(sources)
         table = merged_store_table(partitions)
-        encrypted, key_record = partitions[0].state.encrypted, partitions[0].get(keys.KEY_RECORD) or b""
+        encrypted = partitions[0].state.encrypted
+        key_record = partitions[0].get(keys.KEY_RECORD) or b""
         if encrypted and not key_record:
             raise Corruption("the dump is encrypted, but has no data key", where=str(path), todo="Use another dump")
 
@@ -228,7 +234,8 @@ async def restore(
 
 async def import_partitions(metadata: RemoteMetadataClient, name: str, partitions: list[Partition]) -> None:
     """Fill the unformatted partitions of the file system `name`. Raises AlreadyExists or another CurveError."""
-    attempt, now = secrets.randbits(63), int(metadata.clock.wall() * 1e9)
+    attempt = secrets.randbits(63)
+    now = int(metadata.clock.wall() * 1e9)
     for partition in partitions:
         partition_ino = partition.number << INO_BITS | ROOT_INO
         for page in _iter_pages(partition):
@@ -245,7 +252,8 @@ async def import_partitions(metadata: RemoteMetadataClient, name: str, partition
 
 def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -> None:
     """Mark the snapshots that began after partition 0 had been dumped for removal, so that they keep no objects."""
-    first, numbers = partitions[0], [each.number for each in partitions]
+    first = partitions[0]
+    numbers = [each.number for each in partitions]
     named = {snapshot_catalog.decode(value).id for _, value in consistency.iter_pairs(first, keys.SNAPSHOT)}
     for partition in partitions[1:]:
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
@@ -296,7 +304,8 @@ async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStor
 
     Names are unique across the stores of a file system, and a drain may have moved an object since the dump.
     """
-    objects, incomplete = chain.from_iterable(map(_iter_objects, partitions)), set[int]()
+    objects = chain.from_iterable(map(_iter_objects, partitions))
+    incomplete = set[int]()
 
     async def copy() -> None:
         for ino, name, size in objects:
@@ -328,7 +337,8 @@ def _iter_pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
         for key, value in consistency.iter_pairs(partition, kind):
             if size >= _PAGE_BYTES:
                 yield page
-                page, size = [], 0
+                page = []
+                size = 0
             page.append((key, value))
             size += len(key) + len(value)
     yield page

@@ -83,7 +83,8 @@ async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, 
 
     With `read_data`, also read every object and verify its checksums.
     """
-    name, unmarked = stores.filesystem.name, []
+    name = stores.filesystem.name
+    unmarked = []
     async with open_check(metadata, stores, read_data=read_data) as check:
         for store_id in stores.table.active:
             if await has_objects_without_marker(stores.client(store_id)):
@@ -106,7 +107,8 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
     FailedPrecondition if the store is a different one, or CurveError.
     """
     async with admin_access(cluster, name, with_key=True) as (grant, metadata):
-        stores, repaired = grant.stores(cluster), False
+        stores = grant.stores(cluster)
+        repaired = False
         for store_id in stores.table.active:
             store = stores.client(store_id)
             with suppress(NotFound):
@@ -193,7 +195,8 @@ class FilesystemCheck:
         One object that matches the checksums in the metadata is enough. The result is also True if no file has any
         object in that store.
         """
-        slices, mismatches = 0, 0
+        slices = 0
+        mismatches = 0
         for partition in self.partitions.values():
             for ino, _, file_slice in consistency.iter_needed_slices(partition):
                 assert file_slice.objects is not None
@@ -253,7 +256,8 @@ class FilesystemCheck:
         Raises FailedPrecondition if its master key is missing.
         """
         assert file_slice.objects is not None
-        start, length = block * OBJECT_SIZE, file_slice.object_size(block)
+        start = block * OBJECT_SIZE
+        length = file_slice.object_size(block)
         if store_id not in self._table.active:
             return f"is in the unknown store {store_id}"
         try:
@@ -301,7 +305,8 @@ async def slice_exists(metadata: RemoteMetadataClient, ino: int, seq: int, file_
     """
     if not seq:
         assert file_slice.objects is not None
-        key, view = sharing.key_of(ino, file_slice.objects), secrets.randbits(63)
+        key = sharing.key_of(ino, file_slice.objects)
+        view = secrets.randbits(63)
         found = await metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
         await metadata.query(ino, ExportPage(view, None))
         return bool(found.pairs)

@@ -121,7 +121,8 @@ async def create(
     """
     service = cluster.mds.filesystems
     request = pb.CreateRequest(name=name, store=store, store_options=options, pool=pool, partitions=partitions)
-    request.encrypted, request.key_record = encrypted, key_record
+    request.encrypted = encrypted
+    request.key_record = key_record
     access = await service.Create(request)
     filesystem = access.filesystem
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
@@ -304,7 +305,8 @@ async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Q
             part = await metadata.query(partition_ino, DescribePartition())
             total.bytes += part.totals.bytes
             total.files += part.totals.files
-            total.max_bytes, total.max_files = part.max_bytes, part.max_files
+            total.max_bytes = part.max_bytes
+            total.max_files = part.max_files
     return total
 
 

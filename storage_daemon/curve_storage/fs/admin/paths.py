@@ -53,7 +53,8 @@ async def path_of(metadata: MetadataClient, directory: Inode) -> bytes | None:
                 return None
             after = page.entries[-1].position
         assert page.inode is not None
-        path, directory = b"/" + names[0] + path, page.inode
+        path = b"/" + names[0] + path
+        directory = page.inode
     return path
 
 

@@ -116,7 +116,8 @@ class StoreAdmin:
                 f"cannot add the store {location}: the file system already uses it", todo="Use another location"
             )
         current = await self.load()
-        table, store = current.with_store(location, cold_after), self.stores.connect(location)
+        table = current.with_store(location, cold_after)
+        store = self.stores.connect(location)
         if len(table.entries) == len(current.entries):
             # A new marker would make an empty replacement pass for the store.
             await self.stores.check(table.locations("").index(location))
@@ -186,7 +187,8 @@ async def add(cluster: Cluster, name: str, location: str, options: Mapping[str, 
 
     Raises CurveError. The store is not added if it cannot be used from here.
     """
-    location, service = location.rstrip("/"), cluster.mds.filesystems
+    location = location.rstrip("/")
+    service = cluster.mds.filesystems
     async with lifecycle.admin_access(cluster, name) as (grant, metadata):
         grant.use_options(location, options)
         admin = StoreAdmin(metadata, grant.stores(cluster), service.SetStoreTable)

@@ -57,7 +57,8 @@ def warm_up(root: str, on_progress: Callable[[int, int], None]) -> list[FileStat
     """
     files = check(root)
     _require_capacity(root, files)
-    done, total = 0, sum(file.size for file in files)
+    done = 0
+    total = sum(file.size for file in files)
     ranges = ((file, offset) for file in files for offset in range(0, file.size, RANGE_BYTES["fetch"]))
     for length in _map_concurrently(lambda each: _fetch(*each), ranges):
         done += length
@@ -74,7 +75,8 @@ def warm_up(root: str, on_progress: Callable[[int, int], None]) -> list[FileStat
 
 
 def _require_capacity(root: str, files: list[FileStatus]) -> None:
-    cache, needed = _query_cache(root), sum(estimate_disk_usage(file.size) for file in files)
+    cache = _query_cache(root)
+    needed = sum(estimate_disk_usage(file.size) for file in files)
     if needed > cache.capacity:
         raise NoSpace(
             f"cannot warm up the cache: the files need {format_size(needed)}, but the cache on this node can hold "
@@ -101,7 +103,8 @@ def _find_files(root: str) -> Iterator[str]:
     if not os.path.isdir(root):
         yield root
         return
-    directories, seen = [root], set[int]()
+    directories = [root]
+    seen = set[int]()
     while directories:
         directory = directories.pop()
         with _accessing(directory), os.scandir(directory) as entries:
@@ -124,7 +127,8 @@ def _check_files(paths: Iterable[str]) -> list[FileStatus]:
 def _check_file(path: str) -> FileStatus | None:
     offset = cached = 0
     while (status := _request(path, "check", offset)) is not None:
-        offset, cached = offset + RANGE_BYTES["check"], cached + status.cached
+        offset = offset + RANGE_BYTES["check"]
+        cached = cached + status.cached
         if offset >= status.size:
             return FileStatus(path, (status.ino, status.version), status.size, min(cached, status.size))
     return None
@@ -153,7 +157,8 @@ def _accessing(path: str) -> Iterator[None]:
         pass
     except OSError as error:
         # File names are untrusted, and may contain terminal control sequences.
-        where, what = path if path.isprintable() else ascii(path), f"cannot warm up the cache: {error.strerror}"
+        where = path if path.isprintable() else ascii(path)
+        what = f"cannot warm up the cache: {error.strerror}"
         if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOTDIR):
             raise InvalidArgument(
                 "cannot warm up the cache: this is not a file or directory on a Curve file system",
@@ -169,7 +174,8 @@ def _accessing(path: str) -> Iterator[None]:
 
 def _map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
     """Yield the results in order. Unlike `Executor.map`, this does not queue all items in memory first."""
-    pool, pending = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS), deque[Future[R]]()
+    pool = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS)
+    pending = deque[Future[R]]()
     try:
         for item in items:
             pending.append(pool.submit(function, item))

@@ -123,7 +123,8 @@ class StagingAdmission:
                 continue
             async with account.requesting:
                 if account.valid_until > float("-inf"):
-                    active, account.active = account.active, False
+                    active = account.active
+                    account.active = False
                     await self._reserve(account, quota_dir, int(active))
 
     def _disk_limit(self) -> int:
@@ -170,7 +171,8 @@ class StagingAdmission:
             if file.staging_files and file.content.inode is None and file.ino >> INO_BITS == account.ino >> INO_BITS:
                 with suppress(OSError):
                     await file.content.get_inode()
-        staged, requested_at = sum([file.growth() for file in self._staged_in(quota_dir)]), self._now()
+        staged = sum([file.growth() for file in self._staged_in(quota_dir)])
+        requested_at = self._now()
         # If the request is cancelled, this makes `renew` release whatever it may have reserved.
         account.valid_until = requested_at
         reply = await self._metadata.execute(account.ino, ReserveQuota(quota_dir, staged, wanted))

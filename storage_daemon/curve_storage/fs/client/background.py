@@ -96,7 +96,8 @@ class BackgroundTasks:
         quota. If a partition replies that the mount was out of contact for too long, its staged writes there are given
         up.
         """
-        partition, open_inos = partition_ino >> INO_BITS, self._filesystem.handles.by_inode
+        partition = partition_ino >> INO_BITS
+        open_inos = self._filesystem.handles.by_inode
         await self._retain_unlinked(sorted(ino for ino in open_inos if ino >> INO_BITS == partition))
         renewal = RenewSession(
             limit=self._limit, open_files_reported=True, stores_version=self._stores.acknowledged_version

@@ -50,7 +50,8 @@ class MessageCipher:
 
     def encrypt(self, data: bytes | memoryview, offset: int = 0) -> bytes:
         """Encrypt the part of the message that starts at `offset`, with an authentication tag after each unit."""
-        view, units = memoryview(data), range(0, len(data), ENCRYPTION_UNIT)
+        view = memoryview(data)
+        units = range(0, len(data), ENCRYPTION_UNIT)
         return b"".join([self._gcm.encrypt(_nonce(offset + at), view[at : at + ENCRYPTION_UNIT], None) for at in units])
 
     def encrypt_into(self, data: memoryview, offset: int, output: memoryview) -> None:
@@ -130,7 +131,8 @@ class FileCipher:
 
     def seal(self, data: bytes | memoryview, purpose: bytes) -> memoryview:
         """Encrypt data with a key that is derived from a new random salt, and return the salt and the ciphertext."""
-        message, sealed = self.new_message(purpose), memoryview(bytearray(SALT_BYTES + encrypted_size(len(data))))
+        message = self.new_message(purpose)
+        sealed = memoryview(bytearray(SALT_BYTES + encrypted_size(len(data))))
         sealed[:SALT_BYTES] = message.salt
         message.encrypt_into(memoryview(data), 0, sealed[SALT_BYTES:])
         return sealed

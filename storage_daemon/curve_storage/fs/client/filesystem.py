@@ -276,7 +276,8 @@ class Filesystem:
             file.content.update_inode(inode)
         file.page_versions[handle] = inode.version
         if len(self.handles.by_inode[inode.ino]) == 1:
-            file.kernel_size, file.announced_version = inode.size, inode.version
+            file.kernel_size = inode.size
+            file.announced_version = inode.version
             file.kernel_stamp = inode.mtime, inode.version
         return handle
 
@@ -544,7 +545,8 @@ class Filesystem:
             await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self._grow_in_kernel, inode)
         elif is_changed and looks_unchanged and self._has_cached_handle(inode.ino):
             await self._drop_pages(inode.ino)
-        file.kernel_size, file.kernel_stamp = inode.size, (inode.mtime, inode.version)
+        file.kernel_size = inode.size
+        file.kernel_stamp = (inode.mtime, inode.version)
 
     def _grow_in_kernel(self, inode: Inode) -> None:
         """Make the kernel drop a file's cached pages, and then notify it of the file's larger size.
@@ -604,7 +606,8 @@ class Filesystem:
         inode = self.local_view(inode)
         with self.using(inode.ino) as file:
             if inode.version not in file.page_versions.values() or len(set(file.page_versions.values())) > 1:
-                loop, grown = asyncio.get_running_loop(), inode.size > file.kernel_size
+                loop = asyncio.get_running_loop()
+                grown = inode.size > file.kernel_size
                 await loop.run_in_executor(self._invalidation_executor, self._refresh_in_kernel, inode, grown)
                 file.page_versions = dict.fromkeys(self.handles.by_inode.get(inode.ino, ()), inode.version)
                 # A local truncation may have overtaken the size.

@@ -154,7 +154,9 @@ class HandleTable:
         file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)
         fresh.rename(self._path)
         os.close(self._file)
-        self._file, self._count, self._limit = file, len(changes), 2 * len(changes) + _COMPACTION_THRESHOLD
+        self._file = file
+        self._count = len(changes)
+        self._limit = 2 * len(changes) + _COMPACTION_THRESHOLD
 
     def close(self) -> None:
         os.close(self._file)

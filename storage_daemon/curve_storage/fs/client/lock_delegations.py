@@ -187,7 +187,8 @@ class LockDelegations:
 
     def _count_request(self, command: SetLock | CloseLocks) -> None:
         """Record a successful request, and ask for a delegation if the file has become busy enough."""
-        ino, now = command.ino, self._now()
+        ino = command.ino
+        now = self._now()
         activity = self._activity_of(ino)
         if activity is None or isinstance(command, CloseLocks):
             return
@@ -252,7 +253,8 @@ class LockDelegations:
             if held is None:
                 self._pause(ino)
             else:
-                delegation.held, delegation.valid_until = held, requested_at + LEASE_VALID_SECONDS
+                delegation.held = held
+                delegation.valid_until = requested_at + LEASE_VALID_SECONDS
                 delegation.changed.set()
                 delegation.changed.clear()
                 with suppress(TimeoutError):

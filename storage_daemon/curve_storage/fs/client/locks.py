@@ -35,7 +35,8 @@ async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
     The cancellation is not passed on. Otherwise an application that gets frequent timer signals would interrupt and
     restart a flush forever.
     """
-    task, cancelled = asyncio.ensure_future(work), False
+    task = asyncio.ensure_future(work)
+    cancelled = False
     while not task.done():
         try:
             await asyncio.wait([task])
@@ -112,7 +113,8 @@ class LockManager:
 
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
-        backoff, quota_dir = Backoff(0.002, 0.1), -1
+        backoff = Backoff(0.002, 0.1)
+        quota_dir = -1
         while True:
             taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
             if taken:

@@ -121,7 +121,8 @@ class OpenFile:
         `offset` and `length` describe one more write to include.
         """
         inode = self.content.update_inode(None)
-        size, written = max(inode.size, offset + length), length - self._preallocated(offset, length)
+        size = max(inode.size, offset + length)
+        written = length - self._preallocated(offset, length)
         for staging_file in self.staging_files:
             size = max(size, staging_file.extents.end)
             written += staging_file.written - staging_file.preallocated
@@ -190,7 +191,8 @@ class OpenFile:
 
     async def _read_committed(self, offset: int, size: int) -> Buffer:
         """Read committed content through the disk cache."""
-        inode, cache = await self.content.get_inode(), self._cache
+        inode = await self.content.get_inode()
+        cache = self._cache
         if cache is None or not cache.is_cacheable(inode) or offset >= inode.size:
             return await self.content.read(offset, size)
         found = await cache.read(inode, offset, min(offset + size, inode.size))
@@ -459,6 +461,7 @@ def _batches_of(staging_file: StagingFile) -> Iterator[list[tuple[int, int]]]:
         size += end - start
         if len(batch) == MAX_SLICES_PER_COMMAND or size >= _MAX_CHUNKS_PER_COMMAND * CHUNK_SIZE:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch

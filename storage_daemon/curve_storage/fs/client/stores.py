@@ -151,7 +151,9 @@ class StoreSet:
             FailedPrecondition: The marker is missing or belongs to another store.
             Unavailable: The store does not respond.
         """
-        store, expected, name = self.client(store_id), self.marker(store_id), self.filesystem.name
+        store = self.client(store_id)
+        expected = self.marker(store_id)
+        name = self.filesystem.name
         failure = f"the object store does not contain file system {name}: the marker object `{MARKER_NAME}`"
         todo = "Every machine with a mount must see the same store"
         try:
@@ -185,7 +187,8 @@ class StoreSet:
         """Read a range of an object that was written to `store_id`. Raises as `ObjectStore.get`."""
         now = asyncio.get_running_loop().time
         while True:
-            current, started = self.table.resolve(store_id), now()
+            current = self.table.resolve(store_id)
+            started = now()
             try:
                 data = await (await self._verified_client(current)).get(name, offset, length)
                 self.statistics[current].reads.record(now() - started, len(data))
@@ -213,7 +216,8 @@ class StoreSet:
             NoSpace: All stores are full.
             Unavailable: No store has accepted the objects, but some may have room.
         """
-        table, now = self.table, asyncio.get_running_loop().time
+        table = self.table
+        now = asyncio.get_running_loop().time
         if cold and table.cold is None:
             raise Unavailable(
                 "cannot upload to the cold store: the file system no longer has one", where=self.filesystem.name
@@ -262,7 +266,8 @@ class StoreSet:
         Raises as `ObjectStore.put`.
         """
         now = asyncio.get_running_loop().time
-        started, size = now(), len(data)
+        started = now()
+        size = len(data)
         try:
             await (await self._verified_client(store_id)).put(name, data)
             self.statistics[store_id].writes.record(now() - started, size)

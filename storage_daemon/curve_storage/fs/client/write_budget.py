@@ -66,15 +66,18 @@ class WriteBudgets:
         After MAX_WAIT_SECONDS without progress, or at once if `GetWriteBudget` fails, this raises ENOSPC if
         `may_refuse` is set, and otherwise returns.
         """
-        budget, now = self._budgets[inode.quota_dir], self._metadata.clock.monotonic
-        reclaimable, deadline = MAX_INT64, 0.0
+        budget = self._budgets[inode.quota_dir]
+        now = self._metadata.clock.monotonic
+        reclaimable = MAX_INT64
+        deadline = 0.0
         while budget.bytes <= 0:
             if now() < budget.refused_until:
                 if may_refuse:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 break
             reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=(errno.ENOSPC,))
-            budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
+            budget.granted = reply.bytes
+            budget.inline_bytes = reply.inline_bytes
             budget.small_files = reply.small_files
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
             if reply.errno:

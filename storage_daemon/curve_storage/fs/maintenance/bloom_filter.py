@@ -14,7 +14,8 @@ class BloomFilter:
         self._salt = f"{salt:x}"
 
     def _positions(self, name: str) -> tuple[int, int]:
-        digest, count = hash(self._salt + name), 8 * len(self._bits)
+        digest = hash(self._salt + name)
+        count = 8 * len(self._bits)
         return (digest & 0xFFFFFFFF) % count, (digest >> 32 & 0xFFFFFFFF) % count
 
     def add(self, name: str) -> None:

@@ -182,7 +182,8 @@ class Compactor:
         return await self._session.stores.upload(partial(self._execute_in_store, chunk, plan), cold=cold)
 
     async def _execute_in_store(self, chunk: Chunk, plan: Plan, store: int) -> bool:
-        ino, stores = chunk.inode.ino, self._session.stores
+        ino = chunk.inode.ino
+        stores = self._session.stores
         sources = {stores.table.resolve(each.objects.store) for _, each in plan.removed if each.objects}
         for store_id in sorted({store, *sources}):
             await stores.check(store_id)
@@ -245,7 +246,8 @@ class Compactor:
     ) -> bytes:
         """Upload the object that begins at an offset in a new slice, and return its checksums."""
         assert target.objects is not None
-        store, name = target.objects.store, target.objects.name(ino, offset // OBJECT_SIZE)
+        store = target.objects.store
+        name = target.objects.name(ino, offset // OBJECT_SIZE)
         start, end = target.offset + offset, min(target.offset + offset + OBJECT_SIZE, target.end)
         async with self._blocks:
             await asyncio.sleep(self.bandwidth.take(end - start, self._metadata.clock.monotonic()))

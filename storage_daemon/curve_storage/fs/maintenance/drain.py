@@ -79,12 +79,14 @@ class Drain:
         """Copy the objects that the target lacks or has only in part, and return their number."""
         count = 0
         async for page in _find_missing(self._stores.client(self._source), self._stores.client(self._target)):
-            count, remaining = count + len(page), iter(page)
+            count = count + len(page)
+            remaining = iter(page)
             await gather_or_cancel(self._copy(remaining) for _ in range(_MAX_CONCURRENT_COPIES))
         return count
 
     async def _copy(self, objects: Iterator[tuple[str, int]]) -> None:
-        source, target = self._stores.client(self._source), self._stores.client(self._target)
+        source = self._stores.client(self._source)
+        target = self._stores.client(self._target)
         for name, size in objects:
             await asyncio.sleep(self._bandwidth.take(size, self._admin.metadata.clock.monotonic()))
             if self._stores.table.version != self._table.version:
@@ -103,7 +105,8 @@ class Drain:
             self._on_copied(size)
 
     async def _delete_originals(self) -> None:
-        source, marker = self._stores.client(self._source), self._stores.marker(self._source)
+        source = self._stores.client(self._source)
+        marker = self._stores.marker(self._source)
         await self._stores.check(self._table.resolve(self._source))
         # An interrupted attempt may have deleted the marker, which an object server reports as an outage.
         with suppress(NotFound, Unavailable):
@@ -120,7 +123,8 @@ async def _find_missing(source: ObjectStore, target: ObjectStore) -> AsyncIterat
     """Yield pages of the objects of `source` that `target` does not list with the same size."""
     after = ""
     async for page in list_pages(source):
-        missing, last = {each for each in page if OBJECT_NAME.fullmatch(each[0])}, page[-1][0]
+        missing = {each for each in page if OBJECT_NAME.fullmatch(each[0])}
+        last = page[-1][0]
         while after < last and (present := await target.listing(after)):
             missing.difference_update(present)
             after = present[-1][0]

@@ -109,7 +109,9 @@ async def _delete_from_store(
 ) -> dict[bytes, CurveError]:
     """Delete the objects of slices from one store, and return its refusals by key. Raises CurveError if it is down."""
     failures: dict[bytes, CurveError] = {}
-    stores, now, remaining = session.stores, session.metadata.clock.monotonic, iter(batch)
+    stores = session.stores
+    now = session.metadata.clock.monotonic
+    remaining = iter(batch)
     await stores.check(stores.table.resolve(store_id))
 
     async def delete_separately() -> None:

@@ -99,7 +99,8 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
         Corruption: Slices or objects are missing. An unreferenced object may then be the only copy of a file's data.
         CurveError: The metaservers or one of the object stores are unavailable.
     """
-    partition_inos, size = list(session.metadata.partition_inos), 0
+    partition_inos = list(session.metadata.partition_inos)
+    size = 0
     for partition_ino in partition_inos:
         totals = (await session.metadata.query(partition_ino, DescribePartition())).totals
         size += totals.files * _FILTER_BYTES_PER_FILE + totals.stored // _DATA_BYTES_PER_FILTER_BYTE

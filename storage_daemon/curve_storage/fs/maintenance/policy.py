@@ -148,7 +148,8 @@ def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: in
         first, last = bisect_left(ends, each.offset), bisect_right(starts, each.end)
         start, end = min([each.offset, *starts[first:last]]), max([each.end, *ends[first:last]])
         covered += end - start - (sum(ends[first:last]) - sum(starts[first:last]))
-        starts[first:last], ends[first:last] = [start], [end]
+        starts[first:last] = [start]
+        ends[first:last] = [end]
         total += each.length
         if _is_worthwhile(count - len(starts), total - covered, covered):
             best = count

@@ -61,7 +61,8 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
     """Start a maintenance session, keep it alive and end it on exit. Raises NotFound or another CurveError."""
     session_id = secrets.randbits(MAX_INT64.bit_length()) or 1
     async with lifecycle.admin_access(cluster, name, session=session_id, with_key=True) as (grant, metadata):
-        session, tasks = MaintenanceSession(grant.filesystem, metadata, grant.stores(cluster)), TaskSet()
+        session = MaintenanceSession(grant.filesystem, metadata, grant.stores(cluster))
+        tasks = TaskSet()
         try:
             tasks.spawn(grant.run_renewals())
             metadata.registration = RenewMaintenance()

@@ -40,7 +40,8 @@ async def move_unchanged(
 
     Raises CurveError. Corruption is raised only after the intact files have been moved.
     """
-    metadata, table = session.metadata, session.stores.table
+    metadata = session.metadata
+    table = session.stores.table
     if table.cold is None:
         return
     before = int((metadata.clock.wall() - table.entries[table.cold].cold_after) * 1e9)
@@ -61,7 +62,8 @@ async def move_unchanged(
                 return
             on_moved(plan.rewritten_bytes)
 
-    after, damage = 0, None
+    after = 0
+    damage = None
     while True:
         page = await metadata.query(partition_ino, ListUnchangedFiles(before, MIN_FILE_BYTES, after))
         for ino in page.inos:

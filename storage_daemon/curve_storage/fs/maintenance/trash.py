@@ -96,7 +96,8 @@ class _DirectoryPaths:
 
     async def _read_siblings(self, ino: int) -> None:
         inode = (await self._metadata.query(ino, PeekInode(ino))).inode
-        name, more = b"", True
+        name = b""
+        more = True
         while inode is not None and more:
             page = await self._metadata.query(ino, GetEntries(inode.parent, name))
             for name, encoded in page.entries:
@@ -280,13 +281,15 @@ async def restore(
     """
     if not skip_existing:
         await _check_paths_are_free(metadata, items, source, target)
-    report, now = RestoreReport(), int(metadata.clock.wall() * 1e9)
+    report = RestoreReport()
+    now = int(metadata.clock.wall() * 1e9)
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
     directories: dict[PurePosixPath, int] = {}
     restored_directories: set[int] = set()
     for done, item in enumerate(items, 1):
-        entry, path = item.entry, target / item.path.relative_to(source)
+        entry = item.entry
+        path = target / item.path.relative_to(source)
         if path.parent not in directories:
             directories[path.parent] = await _resolve_parent(metadata, path)
         parent = directories[path.parent]
@@ -317,7 +320,8 @@ async def restore(
 
 async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: RestoreTrash) -> int:
     """Send the command that restores an entry, and return its errno."""
-    needs_name, refusal = entry.is_quota_dir and command.parent == ROOT_INO, errno.EREMOTE
+    needs_name = entry.is_quota_dir and command.parent == ROOT_INO
+    refusal = errno.EREMOTE
     try:
         while refusal == errno.EREMOTE:
             if needs_name and not await referrals.assign_name(metadata, command.name, entry.ino):

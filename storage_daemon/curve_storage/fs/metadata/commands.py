@@ -171,7 +171,8 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
             read_leases.check_changes(stored, partition, write_leases)
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
-            partition, session = _roll_back(stored, partition, wall, reply), unchanged_session
+            partition = _roll_back(stored, partition, wall, reply)
+            session = unchanged_session
             # Only the journal of an expired lease can conflict with a read lease.
             if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
@@ -239,7 +240,8 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
-    session.ended, session.replies = True, {}
+    session.ended = True
+    session.replies = {}
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
     return leases.release_leases(partition, session)

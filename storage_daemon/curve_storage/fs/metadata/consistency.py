@@ -103,7 +103,8 @@ def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
     find(above)
     found = {}
     for ino in inos:
-        at, parts = ino, list[bytes]()
+        at = ino
+        parts = list[bytes]()
         while at != ROOT_INO and at in places and len(parts) < _MAX_PATH_DEPTH:
             at, name = places[at]
             parts.append(name)
@@ -178,7 +179,8 @@ class _ConsistencyCheck:
         (ino,), name, entry = keys.unpack(key, 1), key[9:], directories.decode_entry(value)
         if self._partition.get(keys.key(keys.POSITION, ino, entry.position)) != entry.ino.to_bytes(8) + name:
             yield ino, f"the directory entry {name!r} is missing from the listing index"
-        parent, child = _read_inode(self._partition, ino), _read_inode(self._partition, entry.ino)
+        parent = _read_inode(self._partition, ino)
+        child = _read_inode(self._partition, entry.ino)
         is_referral = ino == ROOT_INO and self._partition.is_referral(entry.ino)
         if parent is not None and parent.quota_dir:
             self._space[parent.quota_dir].metadata += long_name_bytes(name)
@@ -287,7 +289,8 @@ class _ConsistencyCheck:
     def _check_shared(self, key: bytes, value: bytes) -> Iterator[Problem]:
         record = sharing.decode(value)
         record.count(self._space[record.quota_dir])
-        recorded, found = (record.files, record.holds), (self._file_references[key], self._snapshot_references[key])
+        recorded = (record.files, record.holds)
+        found = (self._file_references[key], self._snapshot_references[key])
         if recorded != found:
             yield keys.unpack(key, 1)[0], f"a shared slice records {recorded} files and snapshots, but has {found}"
 
@@ -299,7 +302,8 @@ class _ConsistencyCheck:
 
     def _check_space(self, key: bytes, value: bytes) -> Iterator[Problem]:
         if key == keys.SPACE:
-            ino, found = ROOT_INO, SpaceUsage()
+            ino = ROOT_INO
+            found = SpaceUsage()
             for each in self._space.values():
                 found.add(each)
         else:
@@ -309,8 +313,10 @@ class _ConsistencyCheck:
             yield ino or ROOT_INO, f"the space usage is recorded as {recorded}, but is {found}"
 
     def _check_inode(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        inode, partition = decode_inode(value), self._partition
-        ino, at = inode.ino, self._index_of(inode.ino)
+        inode = decode_inode(value)
+        partition = self._partition
+        ino = inode.ino
+        at = self._index_of(inode.ino)
         if at is None or key != keys.key(keys.INODE, ino) or ino % (1 << INO_BITS) > partition.state.ino_counter:
             yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
             return

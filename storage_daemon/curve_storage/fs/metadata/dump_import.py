@@ -45,7 +45,8 @@ def import_page(partition: Partition, request: ImportPage) -> int:
 
     The sender has already checked the dump with `consistency`.
     """
-    attempt, begun = request.attempt.to_bytes(8), partition.get(keys.IMPORT)
+    attempt = request.attempt.to_bytes(8)
+    begun = partition.get(keys.IMPORT)
     if begun != attempt and (begun is not None or partition.exists):
         return errno.EEXIST
     try:

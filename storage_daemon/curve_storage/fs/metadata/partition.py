@@ -265,7 +265,8 @@ class Partition:
 
         Returns MAX_INT64 if no byte quota applies.
         """
-        free, quota_dir = MAX_INT64, self.get_quota_dir(ino)
+        free = MAX_INT64
+        quota_dir = self.get_quota_dir(ino)
         if ino and (quota_dir is None or quota_dir.in_trash or self.has_too_much_deleted(quota_dir)):
             return 0
         for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
@@ -330,7 +331,8 @@ class Partition:
 
         The inode counts there with `size` bytes from now on, or not at all if `size` is None.
         """
-        before, inode.deleted_bytes = inode.deleted_bytes, size
+        before = inode.deleted_bytes
+        inode.deleted_bytes = size
         if size != before and (quota_dir := self.get_quota_dir(inode.quota_dir)) is not None:
             quota_dir.deleted.bytes += (size or 0) - (before or 0)
             quota_dir.deleted.files += (size is not None) - (before is not None)

@@ -273,7 +273,8 @@ def _get_xattr(partition: Partition, query: GetXattr) -> XattrReply:
 
 
 def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
-    reply, size = ListReply(inode=partition.inode(query.ino)), 0
+    reply = ListReply(inode=partition.inode(query.ino))
+    size = 0
     start, end = keys.key(keys.POSITION, query.ino, query.after + 1), keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
         ino = int.from_bytes(value[:8])
@@ -286,10 +287,13 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
 
 
 def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
-    reply, anchor = ListingsReply(), partition.peek(wanted)
+    reply = ListingsReply()
+    anchor = partition.peek(wanted)
     if anchor is None:
         return reply
-    first, remaining, target_bytes = wanted - wanted % INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
+    first = wanted - wanted % INODES_PER_LISTING_GROUP
+    remaining = MAX_PAGE_ITEMS
+    target_bytes = 0
     start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + INODES_PER_LISTING_GROUP)
     for _, value in partition.scan(start, end):
         inode = decode_inode(value)
@@ -312,7 +316,8 @@ def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
 
 
 def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
-    reply, first = SmallFilesReply(), wanted - wanted % FILES_PER_GROUP
+    reply = SmallFilesReply()
+    first = wanted - wanted % FILES_PER_GROUP
     quota_dir = partition.inode(wanted).quota_dir
     for ino in range(first, first + FILES_PER_GROUP):
         inode = partition.peek(ino)
@@ -327,7 +332,8 @@ def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
 
 def _get_slices(partition: Partition, query: GetSlices) -> SlicesReply:
     inode = partition.inode(query.ino)
-    reply, size = SlicesReply(inode=inode, layout=compaction.chunk_layout(partition, inode, query.chunk)), 0
+    reply = SlicesReply(inode=inode, layout=compaction.chunk_layout(partition, inode, query.chunk))
+    size = 0
     start = keys.key(keys.SLICE, query.ino, query.chunk, query.after + 1)
     for key, value in partition.scan(start, keys.key(keys.SLICE, query.ino, query.chunk + 1), MAX_PAGE_ITEMS):
         reply.slices.append((keys.unpack(key, 3)[2], slices.decode_slice(value)))

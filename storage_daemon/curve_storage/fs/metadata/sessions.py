@@ -83,7 +83,8 @@ class MountSession(msgspec.Struct, array_like=True):
             self.limit = command.limit
         silent = known and state.clock - self.last_seen > self.limit
         if silent:
-            self.overdue, self.last_late_lease = True, state.last_lease_id
+            self.overdue = True
+            self.last_late_lease = state.last_lease_id
         return silent
 
     def rejection(self, header: RequestHeader) -> CurveError | None:
@@ -98,8 +99,10 @@ class MountSession(msgspec.Struct, array_like=True):
     def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
         """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
-        self.generation, self.last_seen = header.generation, clock
-        known, put_off = self.replies.get(_cache_key(header)), self.replies.get(-header.number)
+        self.generation = header.generation
+        self.last_seen = clock
+        known = self.replies.get(_cache_key(header))
+        put_off = self.replies.get(-header.number)
         self.replies = {
             name: answer
             for name, answer in self.replies.items()
@@ -166,12 +169,14 @@ def is_alive(partition: Partition, session_id: int) -> bool:
 
 def register_mount(partition: Partition, session_id: int, renewal: RenewSession) -> None:
     """Add a mount to the list of open sessions, or update its entry."""
-    key, now = keys.key(keys.OPEN_SESSION, session_id), partition.state.clock
+    key = keys.key(keys.OPEN_SESSION, session_id)
+    now = partition.state.clock
     found = partition.get(key)
     entry = OpenSession(now, now) if found is None else _decode_open(found)
     entry.stores_version = renewal.stores_version
     if renewal.open_files_reported:
-        entry.reported_until, entry.last_report = entry.last_report, now
+        entry.reported_until = entry.last_report
+        entry.last_report = now
     partition.put(key, encode(entry))
 
 

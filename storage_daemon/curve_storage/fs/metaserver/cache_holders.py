@@ -170,7 +170,9 @@ class CacheHolders:
 
         The reply waits until each of them has acknowledged this, or until its cached copy has expired.
         """
-        change, now, session = _Change(outcome), self._now(), header.session
+        change = _Change(outcome)
+        now = self._now()
+        session = header.session
         if header.cached and isinstance(outcome.result, bytes):
             # The mount has answered its kernel from its leases without asking. Inodes can also leave a lease singly.
             sender = self._hold(session, change.inos if isinstance(command, ReplayJournal) else ())

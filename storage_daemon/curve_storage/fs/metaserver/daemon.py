@@ -41,7 +41,8 @@ class MetaServer:
         Raises CurveError, for example if the directory belongs to another daemon or is in use, if the MDS refuses the
         registration, or if the address is in use.
         """
-        config, daemon = self.config, self.daemon
+        config = self.config
+        daemon = self.daemon
         await daemon.open()
         context = ReplicaContext(shared_cache(config.cache_size), daemon.io, daemon.clock)
         machines = MetadataReplicaFactory(context)

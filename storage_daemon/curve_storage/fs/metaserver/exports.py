@@ -37,7 +37,8 @@ class ExportViews:
             return ExportReply()
         if refusal := self._use(query.view, create=not query.after):
             return ExportReply(refusal)
-        view, prefix = self._views[query.view], keys.prefix(header.filesystem, header.partition)
+        view = self._views[query.view]
+        prefix = keys.prefix(header.filesystem, header.partition)
         view.seek(prefix + query.after + b"\0")
         return ExportReply(
             pairs=[(key[len(prefix) :], value) for key, value in view.next_batch(_PAGE_BYTES) if key.startswith(prefix)]
@@ -50,7 +51,8 @@ class ExportViews:
         """
         if refusal := self._use(query.view, create=query.create):
             return ViewReply(refusal)
-        view, prefix = self._views[query.view], keys.prefix(header.filesystem, header.partition)
+        view = self._views[query.view]
+        prefix = keys.prefix(header.filesystem, header.partition)
         own_keys = dict(view.read_ranges([(keys.APPLIED, keys.prefix_end(keys.APPLIED))], _PAGE_BYTES)[0])
         pairs, has_more = view.read_ranges([(prefix + start, prefix + end) for start, end in query.ranges], _PAGE_BYTES)
         return ViewReply(

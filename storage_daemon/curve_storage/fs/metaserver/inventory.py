@@ -25,7 +25,8 @@ async def take_inventory(machine: MetadataStateMachine, request: InventoryReques
 
 async def describe_partition(partition: Partition) -> PartitionInventory:
     """Return a partition with its live and its ended mounts. It has a record of every session that it ever had."""
-    mounts, ended = [], []
+    mounts = []
+    ended = []
     async for key, _ in cooperatively(consistency.iter_pairs(partition, keys.SESSION)):
         (number,) = keys.unpack(key, 1)
         if (session := sessions.load(partition, number)).is_maintenance:
@@ -34,7 +35,8 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
             ended.append(number)
         elif sessions.is_alive(partition, number):
             mounts.append(number)
-    stores, key_record = partition.get(keys.STORE_TABLE) or b"", partition.get(keys.KEY_RECORD) or b""
+    stores = partition.get(keys.STORE_TABLE) or b""
+    key_record = partition.get(keys.KEY_RECORD) or b""
     state = partition.state
     return PartitionInventory(
         partition.filesystem, partition.number, state.dropped, mounts, ended, stores, key_record, state.encrypted

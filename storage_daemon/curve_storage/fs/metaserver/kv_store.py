@@ -82,7 +82,8 @@ class KvStore:
         with suppress(Exception):
             opened.set_options({"uncache_aggressiveness": "10000"})
         self.close()
-        self._db, self._writable = opened, True
+        self._db = opened
+        self._writable = True
 
     def make_writable(self) -> None:
         """Reopen a read-only database for writing. Raises StoreReadOnly if the disk is still full."""
@@ -163,7 +164,8 @@ class KvStore:
         for frozen in list(self._views):
             # An open iterator would keep the database open.
             frozen.close()
-        db, self._db = self._db, None
+        db = self._db
+        self._db = None
         if db is not None:
             try:
                 db.close()

@@ -131,7 +131,8 @@ class ReplicaSource:
 
         Raises Overloaded if the receiver is too slow, or an error of the database.
         """
-        offset, is_last = 0, False
+        offset = 0
+        is_last = False
         while not is_last:
             batch, is_last = self._next_batch()
             encoded = msgspec.msgpack.encode(batch)
@@ -146,7 +147,9 @@ class ReplicaSource:
                 todo="If this recurs, check the receiver's disk, CPU and network",
             )
         page = self._read_page(self._unread, _PAGE_BYTES)
-        batch, self._ranges, size = _Batch(dict(page), self._ranges), [], 0
+        batch = _Batch(dict(page), self._ranges)
+        self._ranges = []
+        size = 0
         while self._changes and size < _CHANGE_BYTES_PER_BATCH:
             key, value = self._changes.popitem()
             batch.changes[key] = value

@@ -192,7 +192,8 @@ class MetaService:
             if machine.inspect(header, lambda each: pressure.is_fragmented(each, query.quota_dir, limit)):
                 return refusal
             # Its files stay writable, but their data must go to the object store.
-            reply.small_files, reply.inline_bytes = False, 0
+            reply.small_files = False
+            reply.inline_bytes = 0
         return reply
 
     def _handle_command(self, request: Request) -> None:
@@ -237,7 +238,8 @@ class MetaService:
         )
 
     def _handle_query(self, request: Request) -> None:
-        header, query = self._authorize(request, write=False), decode_query(request.payload)
+        header = self._authorize(request, write=False)
+        query = decode_query(request.payload)
         if isinstance(query, ExportPage) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
         if isinstance(query, SnapshotQuery) and _mount_of(request):

@@ -184,7 +184,8 @@ class MetadataStateMachine:
 
     def cache_holders(self, head: RequestHeader) -> CacheHolders:
         """Return the leader's record of which mounts may have cached which inodes of a partition. It must exist."""
-        key, clock = (head.filesystem, head.partition), self._context.clock
+        key = (head.filesystem, head.partition)
+        clock = self._context.clock
         if key not in self._holders:
             is_new = clock.monotonic() < self._inherited_until
             mounts = sessions.list_mounts(Partition(self._deferred or self.kv_store, *key)) if is_new else []
@@ -238,7 +239,8 @@ class MetadataStateMachine:
 
     async def _install(self, incoming: Path) -> None:
         """Replace this replica with a received Raft snapshot, whose database must be closed."""
-        loop, io = asyncio.get_running_loop(), self._context.io
+        loop = asyncio.get_running_loop()
+        io = self._context.io
         async with self.busy:
             if self._closed:
                 raise raft_snapshot.aborted_error(self.path)
@@ -259,7 +261,8 @@ class MetadataStateMachine:
 
     def close(self) -> None:
         """Close the database. Must not be called while another task holds `busy`."""
-        self._closed, self._deferred = True, None
+        self._closed = True
+        self._deferred = None
         self.kv_store.close()
 
 

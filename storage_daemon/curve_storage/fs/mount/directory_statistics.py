@@ -78,17 +78,20 @@ class DirectoryStatistics:
             statistics = directory.statistics
             requests = statistics.reads.total + statistics.writes.total + statistics.others.total
             if requests != directory.requests:
-                directory.requests, directory.active_at = requests, now
+                directory.requests = requests
+                directory.active_at = now
             if now - directory.active_at > IDLE_SECONDS:
                 del self._directories[ino]
             elif directory.active_at > directory.fetched_at and now - directory.fetched_at > LABEL_TTL:
                 with suppress(CurveError, OSError):
                     async with asyncio.timeout(_QUERY_TIMEOUT):
                         page = (await metadata.query(ino, ListQuotaDirectories(ino - 1))).quota_dirs
-                    directory.record, directory.fetched_at = None, now
+                    directory.record = None
+                    directory.fetched_at = now
                     for record in page:
                         if known := self._directories.get(record.ino):
-                            known.record, known.fetched_at = record, now
+                            known.record = record
+                            known.fetched_at = now
 
     def report(self) -> dict[str, Any]:
         """Return the statistics and the PVC by directory name. The least recently used may be left out."""

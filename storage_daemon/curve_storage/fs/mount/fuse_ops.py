@@ -141,7 +141,8 @@ class FilesystemOperations(Operations):
     # ---- Names
 
     async def _lookup(self, request: Request, ino: int, body: memoryview) -> bytes | int:
-        name, answer = _names(body)[0], self._cache.begin(request)
+        name = _names(body)[0]
+        answer = self._cache.begin(request)
         if self._listings.lacks(ino, name):
             return errno.ENOENT
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
@@ -164,12 +165,14 @@ class FilesystemOperations(Operations):
 
     async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
-        name, answer = _names(body, abi.MKNOD_IN.size)[0], self._cache.begin(request)
+        name = _names(body, abi.MKNOD_IN.size)[0]
+        answer = self._cache.begin(request)
         return self._entry(ino, name, await self._create_inode(request, ino, name, mode, umask, device=device), answer)
 
     async def _mkdir(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, umask = abi.MKDIR_IN.unpack_from(body)
-        name, answer = _names(body, abi.MKDIR_IN.size)[0], self._cache.begin(request)
+        name = _names(body, abi.MKDIR_IN.size)[0]
+        answer = self._cache.begin(request)
         inode = await self._create_inode(request, ino, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
         return self._entry(ino, name, inode, answer)
 
@@ -186,7 +189,8 @@ class FilesystemOperations(Operations):
         kernel look it up again.
         """
         flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
-        name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
+        name = _names(body, abi.CREATE_IN.size)[0]
+        or_open = not flags & os.O_EXCL
         answer = self._cache.begin(request)
         try:
             inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open)
@@ -213,7 +217,8 @@ class FilesystemOperations(Operations):
         return _encode_open_reply(handle, flags, keep=False)
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
-        linked, name = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0]
+        linked = abi.LINK_IN.unpack_from(body)[0]
+        name = _names(body, abi.LINK_IN.size)[0]
         answer = self._cache.begin(request)
         self._listings.forget(ino)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
@@ -293,7 +298,8 @@ class FilesystemOperations(Operations):
     # ---- Attributes
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        answer, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
+        answer = self._cache.begin(request)
+        cached = self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
@@ -324,7 +330,8 @@ class FilesystemOperations(Operations):
         if self._files.announce_version(inode):
             # The kernel would adopt the mtime of another mount's write but keep its pages. With a wrong one that it may
             # not cache, it notices the write before the next read.
-            inode, answer.is_cacheable = replace(inode, mtime=inode.mtime - 1), False
+            inode = replace(inode, mtime=inode.mtime - 1)
+            answer.is_cacheable = False
         return self._attributes(inode, answer, is_getattr=False)
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
@@ -349,8 +356,10 @@ class FilesystemOperations(Operations):
     async def _setxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         (size, flags), start, more = abi.SETXATTR_IN.unpack_from(body), abi.SETXATTR_IN.size, 0
         if self.granted & Init.SETXATTR_EXT:
-            more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
-        value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
+            more = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0]
+            start = start + abi.SETXATTR_IN_EXT.size
+        value = bytes(body[len(body) - size :])
+        drop = bool(more & abi.SETXATTR_ACL_KILL_SGID)
         command = SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
         if command.name.startswith(WARMUP_PREFIX):
             raise _error(errno.EPERM)

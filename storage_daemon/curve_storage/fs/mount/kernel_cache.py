@@ -139,13 +139,15 @@ class KernelCache:
     def cache_attributes(self, inode: Inode, reply: KernelReply, *, is_getattr: bool = False) -> float:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
         now = self._now()
-        sent, timeout = self._track(inode.ino, now), self._timeout(reply, now)
+        sent = self._track(inode.ino, now)
+        timeout = self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
         # With an ACL, the mode's group bits are its mask. An older reply must never pair them with a missing ACL.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
-            sent.until, sent.no_xattrs_until = now + HOLD_SECONDS, now + timeout
+            sent.until = now + HOLD_SECONDS
+            sent.no_xattrs_until = now + timeout
         # A lookup of a new name would extend the life of an old ACL, which the kernel drops before a GETATTR request.
         return timeout if is_getattr or not (sent.had_xattrs or inode.ino in self._with_acl) else 0.0
 
@@ -182,7 +184,8 @@ class KernelCache:
 
     def cache_name(self, parent: int, name: bytes, ino: int, reply: KernelReply) -> float:
         """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
-        now, uncached = self._now(), self._uncached_until
+        now = self._now()
+        uncached = self._uncached_until
         if uncached and now < max(uncached.get(parent, _NEVER), uncached.get(_ALL_DIRECTORIES, _NEVER)):
             return 0.0
         # The kernel uses the name's former inode until it has processed this reply, so that one must stay tracked.
@@ -217,7 +220,8 @@ class KernelCache:
         """
         # A lookup in flight would renew the moved name, but be tracked under the old one.
         self._invalidated_at = self._now()
-        moved, replaced = self.forget(source), self.forget(target)
+        moved = self.forget(source)
+        replaced = self.forget(target)
         if moved is not None:
             self._add(target, moved)
         if exchange and replaced is not None:
@@ -248,9 +252,11 @@ class KernelCache:
                 query = WatchInvalidations(term, number, [ino for inos in tasks.values() for ino in inos], late)
                 reply = await metadata.query_partition(partition_ino, query)
                 if reply.term != term:
-                    term, number = reply.term, 0
+                    term = reply.term
+                    number = 0
                 if reply.number:
-                    number, unfinished = reply.number, {*reply.attributes, *reply.names}
+                    number = reply.number
+                    unfinished = {*reply.attributes, *reply.names}
                     task = self._files.start(self.invalidate(reply.attributes, reply.names, unfinished))
                     tasks[task] = unfinished
                     await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)

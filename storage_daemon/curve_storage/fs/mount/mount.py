@@ -100,7 +100,8 @@ class FilesystemMount:
 
     def statistics(self) -> dict[str, Any]:
         """Return the figures on the caches, the staged writes and the object stores for a status report."""
-        filesystem, stores = self._filesystem, self._objects.stores
+        filesystem = self._filesystem
+        stores = self._objects.stores
         if filesystem is None or (cache := filesystem.cache) is None:
             return {}
         staged = [each for file in filesystem.files.values() for each in file.staging_files]

@@ -95,7 +95,8 @@ class PendingReplies:
     def _is_pending(self, reply: KernelReply) -> bool:
         if self._replies.get(reply.tid) is not reply:
             return False
-        cpu_time, first = threads.cpu_time_if_runnable(reply.tid), reply.cpu_time
+        cpu_time = threads.cpu_time_if_runnable(reply.tid)
+        first = reply.cpu_time
         # This also applies if the reply turns out to be processed, because that may have happened just now.
         if self._now() - reply.sent_at > LATE_SECONDS:
             self._on_late(reply.inos)

@@ -22,7 +22,9 @@ ListingEntry = tuple[bytes, int, int, Inode | None]
 
 
 def _attributes(inode: Inode, links: int = 0) -> bytes:
-    atime, mtime, ctime = divmod(inode.atime, _SECOND), divmod(inode.mtime, _SECOND), divmod(inode.ctime, _SECOND)
+    atime = divmod(inode.atime, _SECOND)
+    mtime = divmod(inode.mtime, _SECOND)
+    ctime = divmod(inode.ctime, _SECOND)
     blocks = -(-inode.allocated_bytes // BLOCK_SIZE) * (BLOCK_SIZE // 512)
     return abi.ATTR.pack(
         inode.ino, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
@@ -50,7 +52,8 @@ def listing(
 
     It is for READDIR or, with `plus`, READDIRPLUS. Without `encode`, the latter leaves the kernel's cache as it is.
     """
-    out, count = bytearray(), 0
+    out = bytearray()
+    count = 0
     for name, position, ino, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
         record = abi.DIRENT.pack(ino, position, len(name), kind) + name + bytes(-len(name) % 8)

@@ -63,7 +63,8 @@ class ObjectServer:
         backend: StorageBackend
         if config.volume is not None:
             backend = self.failover = self._create_failover(config.volume, keyring, clock)
-            liveness, readiness = self.failover.liveness_problem, self.failover.readiness_problem
+            liveness = self.failover.liveness_problem
+            readiness = self.failover.readiness_problem
         else:
             assert config.data is not None
             backend = disk = DirectoryBackend(config.data)

@@ -255,7 +255,8 @@ class FailoverBackend:
         try:
             self._attachment = await self._get_volume(_MDS_POLL_TIMEOUT)
         except NotFound:
-            self._attachment, self._mds_failing_since = pb.Volume(), None
+            self._attachment = pb.Volume()
+            self._mds_failing_since = None
         except CurveError:
             if self._mds_failing_since is None:
                 self._mds_failing_since = self._cluster.clock.monotonic()
@@ -281,7 +282,8 @@ class FailoverBackend:
         """
         other = self._attachment.attached_node
         if (term := self._current_term()) is not None:
-            self._working_holder, self._holder_stalled_since = "", None
+            self._working_holder = ""
+            self._holder_stalled_since = None
             stalled = term.watched.stalled_offsets()
             if stalled and await can_reach(self._cluster, term.volume.volume_id, stalled):
                 stalled = []
@@ -305,7 +307,8 @@ class FailoverBackend:
                 with suppress(NotLeader):
                     await self._ensure_active(relieve=other)
         else:
-            self._working_holder, self._holder_stalled_since = "", None
+            self._working_holder = ""
+            self._holder_stalled_since = None
 
     async def _should_replace_holder(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
         """Return whether this standby can read the volume offsets that the active server still cannot reach."""
@@ -375,7 +378,9 @@ class FailoverBackend:
         return self._term
 
     def _end_term(self) -> None:
-        term, self._term, self._unreachable = self._term, None, []
+        term = self._term
+        self._term = None
+        self._unreachable = []
         if term is not None:
             self._background_tasks.spawn(_close(term.volume, term.objects))
 
@@ -444,7 +449,8 @@ class FailoverBackend:
         The attach is not forced, so only one of two competing servers succeeds. The volume is released first even if
         this server held it, because only a new epoch guarantees that no write of an earlier term arrives later.
         """
-        began, volume = self._cluster.clock.monotonic(), None
+        began = self._cluster.clock.monotonic()
+        volume = None
         self._taking = True
         try:
             if other:

@@ -67,13 +67,15 @@ class VolumeGrowth:
 
         This keeps the trash from being purged for lack of space in the meantime.
         """
-        objects.growth_limit, self._refresh_at = self._max_size, 0.0
+        objects.growth_limit = self._max_size
+        self._refresh_at = 0.0
 
     async def check(self, volume: BlockVolume, pool: str, objects: VolumeObjectStore) -> None:
         """Extend the volume if it is short of space, and update the store's `growth_limit`. Failures are logged."""
         if volume.size >= self._max_size:
             return
-        mds, now = self._cluster.mds, self._cluster.clock.monotonic()
+        mds = self._cluster.mds
+        now = self._cluster.clock.monotonic()
         try:
             size, space = volume.size, await objects.usable_space()
             if now < self._refresh_at and next_size(size, min(self._reachable, objects.growth_limit), space) == size:

@@ -43,7 +43,8 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
             where=path,
             todo=f"Detach it there: curve volume detach {path}",
         )
-    reference, node = pb.VolumeRef(id=known.id), _NODE_PREFIX + secrets.token_hex(4)
+    reference = pb.VolumeRef(id=known.id)
+    node = _NODE_PREFIX + secrets.token_hex(4)
     try:
         request = pb.AttachVolumeRequest(volume=reference, node=node, force=True)
         attached = await namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)

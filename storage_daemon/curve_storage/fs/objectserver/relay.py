@@ -25,10 +25,8 @@ class RelayStore(ObjectServerClient):
     async def _attempt(
         self, kind: int, object_request: protocol.ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
-        channel, meta = (
-            self._channels.channel(self._address),
-            protocol.encode(replace(object_request, holder=self._holder)),
-        )
+        channel = self._channels.channel(self._address)
+        meta = protocol.encode(replace(object_request, holder=self._holder))
         try:
             return (await channel.call(kind, meta, payload, timeout=max(TIMEOUT, min_timeout))).payload
         except DeadlineExceeded:

@@ -215,7 +215,8 @@ async def _delete(request: Request, object_request: ObjectRequest, store: Object
 async def _tickets(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
     if not isinstance(store, TicketIssuer):
         raise Unimplemented("only the active object server of a volume issues tickets", todo="Read with GET")
-    names, server = protocol.decode_ticket_names(request.payload), request.connection.server
+    names = protocol.decode_ticket_names(request.payload)
+    server = request.connection.server
     for name in names:
         _check_name(name)
     keyring = None if server.verifier is None else server.verifier.keyring

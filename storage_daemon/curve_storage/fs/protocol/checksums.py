@@ -32,7 +32,8 @@ def is_range_intact(
 
     If the data begins or ends within a piece, `before` and `after` must be the CRC32C of the rest of that piece.
     """
-    end, head = start + len(data), PIECE_SIZE - start % PIECE_SIZE
+    end = start + len(data)
+    head = PIECE_SIZE - start % PIECE_SIZE
     sums = [crc32c(data[:head], before, gil_release_mode=0)]
     if len(data) > head:
         sums += compute_checksums(data[head:])

@@ -74,9 +74,11 @@ class DumpReader:
             Corruption: The data is not a valid dump.
             NewerVersion: The dump has a newer format version.
         """
-        data, at = self._buffer + data, 0
+        data = self._buffer + data
+        at = 0
         if self._remaining_pairs is None and len(data) >= _HEADER.size:
-            self._remaining_pairs, at = self._parse_header(data), _HEADER.size
+            self._remaining_pairs = self._parse_header(data)
+            at = _HEADER.size
         found: list[Pair] = []
         while self._remaining_pairs and (key := self._parse_field(data, at)) is not None:
             value = self._parse_field(data, at + _LENGTH.size + len(key))

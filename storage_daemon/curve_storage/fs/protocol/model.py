@@ -309,7 +309,8 @@ class Inode(msgspec.Struct, array_like=True):
     @property
     def space(self) -> SpaceUsage:
         """What the inode contributes to the space usage, apart from the counters that depend on individual slices."""
-        used, metadata = self.used_bytes, self.xattr_bytes + len(self.target) + _RANGE_BYTES * len(self.preallocated)
+        used = self.used_bytes
+        metadata = self.xattr_bytes + len(self.target) + _RANGE_BYTES * len(self.preallocated)
         if self.links or self.open_unlinked:
             return SpaceUsage(live=used, hidden=self.stored_bytes - used, metadata=metadata)
         if self.trash_links:
@@ -504,7 +505,8 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
 
         The directory then cannot grow until they have been collected.
         """
-        quota, deleted = self.usage, self.deleted
+        quota = self.usage
+        deleted = self.deleted
         if quota.max_bytes and deleted.bytes - exempt_bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
             return True
         return bool(quota.max_files) and deleted.files > quota.max_files + DELETED_FILES_ALLOWANCE

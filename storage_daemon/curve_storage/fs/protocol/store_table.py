@@ -143,7 +143,8 @@ class StoreTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
         Raises NotFound, InvalidArgument or FailedPrecondition.
         """
-        entry, failure = self.entry(store_id), f"cannot drain store {store_id}"
+        entry = self.entry(store_id)
+        failure = f"cannot drain store {store_id}"
         if not entry.is_active:
             return self
         if self.writable == [store_id]:
@@ -156,7 +157,8 @@ class StoreTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def without_drain(self, store_id: int) -> StoreTable:
         """Return the table in which a draining store is open again. Raises NotFound or FailedPrecondition."""
-        entry, failure = self.entry(store_id), f"cannot reopen store {store_id}"
+        entry = self.entry(store_id)
+        failure = f"cannot reopen store {store_id}"
         if not entry.is_active:
             raise FailedPrecondition(f"{failure}: its objects have been moved", todo="Add a new store")
         if entry.cold_after and self.cold not in (None, store_id):

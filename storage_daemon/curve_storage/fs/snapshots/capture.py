@@ -73,7 +73,8 @@ async def create(
         )
     if (snapshot := await catalog.find(session.metadata, name)) is None:
         async with temporary(session, source, for_backup=for_backup) as taken:
-            taken.name, taken.labels = name, dict(labels or {})
+            taken.name = name
+            taken.labels = dict(labels or {})
             snapshot = (await session.metadata.execute(ROOT_INO, CommitSnapshot(taken))).snapshot
     assert snapshot is not None
     if snapshot.source != os.fsencode(source or ""):
@@ -93,7 +94,9 @@ async def temporary(
 
     It raises the same errors as `create`.
     """
-    metadata, backoff, cause = session.metadata, Backoff(0.1, 5.0), ""
+    metadata = session.metadata
+    backoff = Backoff(0.1, 5.0)
+    cause = ""
     for _ in range(_MAX_ATTEMPTS):
         quota_dir = 0 if source is None else (await quotas.get(metadata, session.filesystem.name, source)).ino
         if quota_dir:

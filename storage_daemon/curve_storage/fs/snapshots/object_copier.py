@@ -87,7 +87,8 @@ class ObjectCopier:
             ) from None
 
     async def _copy_block(self, item: TreeSlice, start: int) -> TreeItem:
-        source, ino = item.file_slice, self._top + item.index
+        source = item.file_slice
+        ino = self._top + item.index
         offset, length = source.offset + start, min(OBJECT_SIZE, source.length - start)
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
             data = await self._read_verified(item, start)
@@ -98,7 +99,8 @@ class ObjectCopier:
 
     async def _read_verified(self, item: TreeSlice, start: int) -> bytes:
         """Return a slice's inline data, or its object that begins at the offset `start` in the slice."""
-        source, block = item.file_slice, start // OBJECT_SIZE
+        source = item.file_slice
+        block = start // OBJECT_SIZE
         data = await self._read(item, block)
         is_intact = len(data) == min(OBJECT_SIZE, source.length - start)
         # Reading has authenticated encrypted data.

@@ -148,7 +148,8 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
     With `copy`, their objects must also fit into the object store.
     """
     quotas.check_limits(target.max_bytes or 0, target.max_files or 0)
-    name, failure = session.filesystem.name, f"cannot create {target.name!r}"
+    name = session.filesystem.name
+    failure = f"cannot create {target.name!r}"
     whole = (await session.metadata.query(ROOT_INO, GetUsage())).usage
     assert whole is not None
     for unit, needed, limit, used, quota in (
@@ -168,7 +169,8 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
                 todo=f"Raise it with `curve fs quota {name}`, or delete files",
             )
     if copy and (space := await session.stores.space()) is not None:
-        needed, left = sum(each.object_bytes for each in trees), space.room
+        needed = sum(each.object_bytes for each in trees)
+        left = space.room
         if needed > left:
             raise NoSpace(
                 f"{failure}: {needed} bytes must be copied, but the object store has room for {left}",
@@ -188,7 +190,8 @@ async def _restore_trees(
     jobs = []
     for tree in others:
         # The ID keeps a repeated clone from combining directories of two points in time.
-        other, other_origin = Target(f"{target.name}-{os.fsdecode(tree.name)}"), f"{origin}@{snapshot.id:x}"
+        other = Target(f"{target.name}-{os.fsdecode(tree.name)}")
+        other_origin = f"{origin}@{snapshot.id:x}"
         if not await is_restored(into, other, other_origin):
             jobs.append((other, tree, other_origin))
     # The target itself comes last, because its existence shows that everything has been restored.

@@ -61,7 +61,8 @@ class TreeReader:
             async for item in self._read_inodes(names):
                 if len(page) >= ITEMS_PER_PAGE or size >= BYTES_PER_PAGE:
                     yield page
-                    page, size = [], 0
+                    page = []
+                    size = 0
                 page.append(item)
                 # Reading the page returns the inline data in place of the reference.
                 size += len(encode(item)) + (item.length if isinstance(item, InlineReference) else 0)

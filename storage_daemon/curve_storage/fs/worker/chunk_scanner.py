@@ -90,7 +90,9 @@ class ChunkScanner:
         scanned, and only for as long as it is urgent. Raises CurveError. The chunk that failed is then skipped until a
         scan has reached the end of the list.
         """
-        is_routine, after, now = urgent_dir is None, b"", self._now()
+        is_routine = urgent_dir is None
+        after = b""
+        now = self._now()
         self._examined = {
             key: each
             for key, each in self._examined.items()

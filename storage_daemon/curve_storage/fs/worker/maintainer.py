@@ -64,7 +64,8 @@ class PartitionReadings:
 async def maintain(cluster: Cluster, session: MaintenanceSession, config: WorkerConfig, bandwidth: TokenBucket) -> None:
     """Maintain all partitions of a file system until cancelled. Raises CurveError when the session has been ended."""
     # The partitions share the compactor, because it numbers the session's objects.
-    compactor, readings = Compactor(session, bandwidth), PartitionReadings()
+    compactor = Compactor(session, bandwidth)
+    readings = PartitionReadings()
     await run_for_each_partition(
         lambda: session.metadata.partition_inos,
         lambda partition_ino: Maintainer(cluster, session, config, compactor, partition_ino, readings).run(),
@@ -185,7 +186,8 @@ class Maintainer:
 
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""
-        previous, self._space = self._space, await read_partition(self._session.metadata, self._partition_ino)
+        previous = self._space
+        self._space = await read_partition(self._session.metadata, self._partition_ino)
         if self._space.usage != previous.usage:
             self._changed_at = self._cluster.clock.monotonic()
         self._scanner.update_space(self._space)
@@ -256,7 +258,8 @@ class Maintainer:
         # One collection covers all partitions.
         if self._partition_ino != ROOT_INO:
             return
-        interval, now = self._config.orphan_interval_seconds, self._cluster.clock.monotonic()
+        interval = self._config.orphan_interval_seconds
+        now = self._cluster.clock.monotonic()
         shortest = min(interval, _MIN_ORPHAN_INTERVAL)
         due = self._space.orphan_scan_age_ms / 1000 >= (shortest if self._space.nearly_full else interval)
         if interval and due and now >= self._next_orphan_attempt:

@@ -83,7 +83,8 @@ async def record_directories(
     stored = {each.quota_dir: each.usage for each in space.directories}
     removed = {labels_of(each) async for each in cooperatively(previous)}
     async for directory in cooperatively(current):
-        labels, usage = labels_of(directory), directory.usage
+        labels = labels_of(directory)
+        usage = directory.usage
         removed.discard(labels)
         kept = stored.get(directory.ino) or SpaceUsage()
         values = (

@@ -51,7 +51,8 @@ class StoreTasks:
             if pending:
                 # Drains run in rotation, so that one that keeps failing does not block the others.
                 self._turn += 1
-                store_id, copied = pending[self._turn % len(pending)], metrics.MOVED.labels(self._name, "drain")
+                store_id = pending[self._turn % len(pending)]
+                copied = metrics.MOVED.labels(self._name, "drain")
                 if await Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc).advance():
                     phase = admin.stores.table.entries[store_id].phase
                     _log.info(
@@ -63,7 +64,8 @@ class StoreTasks:
 
     async def move_cold_files(self, partition_ino: int) -> None:
         """Move a partition's unchanged files to the cold store, if a search for them is due."""
-        table, now = self._session.stores.table, self._cluster.clock.monotonic
+        table = self._session.stores.table
+        now = self._cluster.clock.monotonic
         if table.cold is None or now() - self._last_scan < tiering.scan_interval(table.entries[table.cold].cold_after):
             return
         # During an outage, this fails before the expensive search.

@@ -114,7 +114,8 @@ class MetadataService(Service, rpc.MetadataServicer):
         """
         async with self._loading:
             term = self._leadership.term()
-            mds_context, current_restore = term.context, term.context.tables.restore
+            mds_context = term.context
+            current_restore = term.context.tables.restore
             if current_restore is not None and current_restore.id == request.id and not current_restore.loading:
                 # This is a retry of a request that has already succeeded.
                 return pb.Empty()

@@ -91,7 +91,8 @@ def _volume_restore(context: MdsContext, entry: EntryRecord) -> pb.VolumeRestore
 
 
 def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | None:
-    usage, account = context.ledger.usage(entry.id), context.ledger.account(entry.id)
+    usage = context.ledger.usage(entry.id)
+    account = context.ledger.account(entry.id)
     if account is None or (usage is None and context.tables.allocated(entry.id)):
         return None
     return pb.VolumeSpace(
@@ -105,7 +106,8 @@ def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | N
 
 def key_uses(context: MdsContext) -> pb.KeyUses:
     """Count the volumes, snapshots and file systems that need each master key of the keyring."""
-    keys, tables = context.master_keys, context.tables
+    keys = context.master_keys
+    tables = context.tables
     uses = {name: pb.KeyUse(key=name, active=name == keys.wrapper.active) for name in keys.wrapper.names}
     for entry, wrapped in encrypted_volumes(tables):
         for name in keys.needed_by(wrapped):
@@ -220,7 +222,8 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
         kind=cast("pb.PoolKind.ValueType", record.kind),
     )
     if record.kind == BLOCK and context.is_open(record):
-        config, left = context.config, context.unprovisioned_bytes(record.name)
+        config = context.config
+        left = context.unprovisioned_bytes(record.name)
         largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
         described.left = left
         described.largest_volume = largest if largest >= config.min_volume_size else 0
@@ -231,7 +234,8 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
 
 async def copysets(context: MdsContext, keys: list[CopysetKey], *, only_unhealthy: bool = False) -> pb.GetCopysetsReply:
     """Build the GetCopysets reply, omitting copysets that do not exist and pausing so that other calls are served."""
-    reply, records = pb.GetCopysetsReply(), context.tables.copysets
+    reply = pb.GetCopysetsReply()
+    records = context.tables.copysets
     async for batch in batches(keys, 50):
         described = (copyset(context, records[key]) for key in batch if key in records)
         reply.copysets.extend(each for each in described if not (only_unhealthy and each.healthy))

@@ -44,7 +44,8 @@ def build_access(
     term: LeaderTerm, record: FilesystemRecord, mount: MountRecord | None = None, *, with_key: bool = False
 ) -> pb.Access:
     """Build the reply that gives access to a file system: its description, object store options, token and key."""
-    data_key, key_error = b"", "" if with_key else "the data key of the file system was not requested"
+    data_key = b""
+    key_error = "" if with_key else "the data key of the file system was not requested"
     try:
         if mount is not None and mount.unverified and record.data_key is not None:
             check_published(record, mount.node)

@@ -33,7 +33,8 @@ async def describe_placement(context: MdsContext) -> pb.PlacementReply:
 
 async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> dict[CopysetKey, int]:
     """Group the copysets into the reply's replica sets, and return the position of each copyset's set."""
-    monitor, now = context.monitor, context.clock.monotonic()
+    monitor = context.monitor
+    now = context.clock.monotonic()
     suspects = set(find_suspect_copysets(context.tables, monitor, now))
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
     zones = {pool.id: pool.zones for pool in context.tables.pools.values()}

@@ -39,7 +39,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         await self._client.close()
 
     async def Begin(self, request: pb.BeginRestoreRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
-        term, volume = await self._confirmed_term(context), request.volume
+        term = await self._confirmed_term(context)
+        volume = request.volume
         # The volume of a repeated request may have been renamed, expanded or deleted since.
         if (earlier := term.instant_restores.find_by_task(request.task)) is not None:
             entry = earlier
@@ -82,7 +83,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
 
     async def Fetch(self, request: pb.FetchRequest, context: Context[Any, Any]) -> pb.FetchReply:
         term = await self._term_for_client(context)
-        entry, index = term.namespace.find_volume("", request.volume_id), chunk_ids.index_of(request.chunk)
+        entry = term.namespace.find_volume("", request.volume_id)
+        index = chunk_ids.index_of(request.chunk)
         check_node(entry, calling_node())
         check_server(entry)
         if entry.pending_restore is None or not entry.pending_restore.covers(index):

@@ -108,7 +108,8 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         return _describe(term, _find(term, request), layers)
 
     async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.SnapshotList:
-        term, ref = await self._confirmed_term(context), request.volume
+        term = await self._confirmed_term(context)
+        ref = request.volume
         found = term.snapshots.select(
             sorted(term.namespace.find_with_deleted(ref.path, ref.id)) if ref.path or ref.id else None,
             name=request.name,
@@ -130,7 +131,8 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
 
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:
         term = await self._term_for_client(context)
-        snapshot, mds = _find(term, request.snapshot), term.context
+        snapshot = _find(term, request.snapshot)
+        mds = term.context
         restore_findings.check_nothing_skipped(mds.tables, "read the snapshot")
         segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
         indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)
@@ -147,7 +149,8 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         )
 
     async def Clone(self, request: pb.CloneRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
-        term, wanted = await self._term_for_client(context), request.target
+        term = await self._term_for_client(context)
+        wanted = request.target
         target = CloneTarget(
             path=wanted.path,
             size=wanted.size,

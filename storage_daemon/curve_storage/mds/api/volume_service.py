@@ -93,7 +93,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         async def delete(term: LeaderTerm) -> None:
-            path, volume = request.volume.path, request.volume.id
+            path = request.volume.path
+            volume = request.volume.id
             await term.namespace.delete(path, volume, force=request.force, keep_snapshots=request.keep_snapshots)
             with suppress(NotFound):
                 volume = volume or term.namespace.find_with_deleted(path, 0)[0]
@@ -178,7 +179,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         await self._term_for_client(context)
-        node, host = calling_node() or request.node, request.host[:_MAX_CLIENT_TEXT]
+        node = calling_node() or request.node
+        host = request.host[:_MAX_CLIENT_TEXT]
         return await self._entry(
             context,
             lambda term: term.attachments.acquire(

@@ -25,7 +25,8 @@ def choose_copyset(
     members = Counter(member for each in earlier for member in each.members)
 
     def rank(copyset: CopysetView) -> tuple[int, bool, int, int, int, CopysetKey]:
-        key, shared_members = copyset.key, sum(members[member] for member in copyset.members)
+        key = copyset.key
+        shared_members = sum(members[member] for member in copyset.members)
         return own.count(key), not copyset.leader, leaders[copyset.leader], shared_members, used.get(key, 0), key
 
     return min(candidates, key=rank).key

@@ -153,7 +153,8 @@ class FilesystemRegistry:
             return record
 
     def _new_data_key(self, name: str, key_record: bytes) -> WrappedKey:
-        keys, tables = self._context.master_keys, self._context.tables
+        keys = self._context.master_keys
+        tables = self._context.tables
         if not key_record:
             return keys.create_data_key(tables, self._context.rng, KEY_BYTES, name)
         return keys.wrap(tables, keys.wrapper.unwrap(key_records.decode(key_record), name), name)
@@ -173,7 +174,8 @@ class FilesystemRegistry:
 
         The old master key is still needed until `confirm_key_record` finishes the rotation.
         """
-        context, keys = self._context, self._context.master_keys
+        context = self._context
+        keys = self._context.master_keys
         async with self._lock:
             record = context.tables.filesystems.get(filesystem_id)
             if record is None or (key := record.data_key) is None:
@@ -344,7 +346,8 @@ class FilesystemRegistry:
         The options of removed stores are deleted. Raises NotFound.
         """
         async with self._lock:
-            record, table = self._find_to_change_stores(filesystem_id), StoreTable.decode(encoded)
+            record = self._find_to_change_stores(filesystem_id)
+            table = StoreTable.decode(encoded)
             if table.version > StoreTable.decode(record.store_table).version:
                 removed = {table.entries[each].location for each in table.in_phase(StorePhase.REMOVED)}
                 options = {store: each for store, each in record.added_store_options.items() if store not in removed}

@@ -113,7 +113,8 @@ def check_chunkserver(
 def check_corrupt_blocks(context: MdsContext, disks: list[ChunkServerRecord]) -> Iterable[HealthReason]:
     """Report the volumes with corrupt blocks that no other replica can repair."""
     for record in disks:
-        state, entries = context.monitor.servers.get(record.id), context.tables.entries
+        state = context.monitor.servers.get(record.id)
+        entries = context.tables.entries
         if state is not None and (volumes := [entries[i] for i in state.beat.damaged_volumes if i in entries]):
             yield HealthReason(
                 "volumes_damaged",

@@ -50,7 +50,8 @@ def _check_stopped_copysets(
     if cause := context.describe_local_losses(pool):
         todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
     elif any(copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped):
-        cause, todo = f"{len(stopped)} copysets do not serve", "Unless their chunkserver is starting, read its log"
+        cause = f"{len(stopped)} copysets do not serve"
+        todo = "Unless their chunkserver is starting, read its log"
     else:
         yield HealthReason("copyset_creating", f"copysets of pool {pool.name} are being created", pool_id=pool.id)
         return
@@ -99,7 +100,8 @@ def check_local_disks(context: MdsContext, disks: list[ChunkServerRecord], now: 
 
 def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
     """Report the problems of a local pool's chunkserver that `check_local_pools` does not."""
-    reasons, state = list[HealthReason](), context.monitor.servers.get(record.id)
+    reasons = list[HealthReason]()
+    state = context.monitor.servers.get(record.id)
     if not context.tables.copysets_of.get(record.id):
         reasons += (each for each in check_chunkserver(context, record, now) if each.code != "disk_full")
     elif state is not None and state.halted:
@@ -115,7 +117,8 @@ def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float
 
 def check_unused_local_disks(context: MdsContext) -> list[HealthReason]:
     """Return the problems of local disks whose pool does not exist. They are notices, because no data is affected."""
-    tables, now = context.tables, context.clock.monotonic()
+    tables = context.tables
+    now = context.clock.monotonic()
     return [
         reason
         for record in tables.chunkservers.values()

@@ -77,6 +77,7 @@ def _merge_copysets(
     A gap in the numbers means that the restore has skipped the partition's copyset. The partition keeps its number and
     is assumed to be in a skipped copyset of the same pool. If that is wrong, its requests fail with an error.
     """
-    known, last = dict(enumerate(recorded)) | found, found[max(found)]
+    known = dict(enumerate(recorded)) | found
+    last = found[max(found)]
     assumed = next((key for key in skipped if key[0] == last[0] and key not in known.values()), last)
     return tuple(known.get(number, assumed) for number in range(max(known) + 1))

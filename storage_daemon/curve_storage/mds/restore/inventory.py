@@ -81,7 +81,8 @@ class ClusterInventory:
 
 async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
     """Query the given copysets and add their replies to `inventory`, or list them in `inventory.unreached`."""
-    remaining, turnstile = iter(keys), Turnstile()
+    remaining = iter(keys)
+    turnstile = Turnstile()
 
     async def work() -> None:
         for key in remaining:
@@ -105,7 +106,8 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
         traces = inventory.volumes[volume]
         traces.homes.append(key)
         if version > traces.version:
-            traces.version, traces.facts = version, facts
+            traces.version = version
+            traces.facts = facts
     for volume, record in reply.key_records.items():
         inventory.volumes[volume].key_records.add(record)
     for volume, epoch in reply.fences.items():

@@ -69,7 +69,8 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
     for pool_id, pool in sorted(pools.items()):
         copysets = by_pool.get(pool_id, [])
         if newest[pool.name] != pool_id:
-            name, node = f"deleted-{pool_id}", split_pool_name(pool.name)[1]
+            name = f"deleted-{pool_id}"
+            node = split_pool_name(pool.name)[1]
             pool = replace(pool, name=local_pool_name(name, node) if node else name)
         elif not copysets:
             continue
@@ -82,7 +83,8 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
 
 
 def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
-    one, known = tables.chunkservers[member], tables.chunkservers
+    one = tables.chunkservers[member]
+    known = tables.chunkservers
     replicas = Counter(len(each.members) for each in copysets).most_common(1)[0][0]
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(

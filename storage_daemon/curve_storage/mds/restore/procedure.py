@@ -214,13 +214,15 @@ class RestoreProcedure:
 
         The parts of recorded segments are not kept, to save memory, but all parts of such a segment are needed.
         """
-        reallocated, skipped = set[tuple[int, int]](), set[CopysetKey]()
+        reallocated = set[tuple[int, int]]()
+        skipped = set[CopysetKey]()
         while True:
             result = ClusterInventory(reallocated=set(reallocated), skipped=skipped)
             await self._ask_copysets(result)
             if result.reallocated == reallocated and skipped.issuperset(result.unreached):
                 return result
-            reallocated, skipped = result.reallocated, skipped.union(result.unreached)
+            reallocated = result.reallocated
+            skipped = skipped.union(result.unreached)
 
     async def _ask_copysets(self, cluster_inventory: ClusterInventory) -> None:
         keys = sorted(self._context.tables.copysets)
@@ -244,8 +246,10 @@ class RestoreProcedure:
         Counters whose IDs may have left no trace also advance to a value derived from the wall time. A second restore
         of the same backup thereby skips the IDs that were issued after the first.
         """
-        context, cluster_inventory = self._context, self._inventory
-        tables, now = context.tables, context.next_epoch(0)
+        context = self._context
+        cluster_inventory = self._inventory
+        tables = context.tables
+        now = context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
         serials = [self._restored_serial()]
         serials += [chunk_ids.serial_of(max(each.found, default=0)) for each in traces]
@@ -273,7 +277,9 @@ class RestoreProcedure:
 
     async def _read_facts(self) -> dict[int, VolumeFacts]:
         """Return the facts of all volumes by ID, as they are to be stored."""
-        context, tables, inventory_of = self._context, self._context.tables, self._inventory.volumes
+        context = self._context
+        tables = self._context.tables
+        inventory_of = self._inventory.volumes
         for entry in tables.entries.values():
             if not (entry.directory or entry.id in inventory_of):
                 inventory_of[entry.id].deleted = not self._has_skipped and volumes.must_have_traces(tables, entry)
@@ -313,8 +319,11 @@ class RestoreProcedure:
 
     async def _restore_volume(self, facts: VolumeFacts) -> None:
         """Store all records of a volume. The entry follows the segments, so that a repeated run looks at them again."""
-        context, tables, volume = self._context, self._context.tables, facts.entry.id
-        traces, unreached = self._inventory.volumes[volume], self._inventory.unreached
+        context = self._context
+        tables = self._context.tables
+        volume = facts.entry.id
+        traces = self._inventory.volumes[volume]
+        unreached = self._inventory.unreached
         facts.entry = volumes.with_latest_cut(facts.entry, traces, context.next_epoch)
         facts.entry = self._without_lost_key(volumes.with_latest_key(facts.entry, traces), tables.entries.get(volume))
         if (pending := facts.entry.pending_clone) is not None:
@@ -358,7 +367,9 @@ class RestoreProcedure:
 
     def _without_lost_key(self, latest: _RecordT, in_backup: _RecordT | None) -> _RecordT:
         """Return a volume or file system with the backup's copy of its data key, if the latest needs a lost key."""
-        keys, new, old = self._context.master_keys, latest.data_key, in_backup.data_key if in_backup else None
+        keys = self._context.master_keys
+        new = latest.data_key
+        old = in_backup.data_key if in_backup else None
         if new is None or old is None or not keys.is_lost(new) or not keys.wrapper.find_master(old):
             return latest
         version = self._context.next_epoch(latest.key_version)
@@ -387,7 +398,9 @@ class RestoreProcedure:
     # ---- Completion
 
     async def _finish(self) -> None:
-        context, tables, cluster_inventory = self._context, self._context.tables, self._inventory
+        context = self._context
+        tables = self._context.tables
+        cluster_inventory = self._inventory
         puts, deletes = filesystems.reconcile(tables, cluster_inventory)
         for index, record in enumerate(puts):
             if isinstance(record, FilesystemRecord):
@@ -408,7 +421,8 @@ class RestoreProcedure:
         context.on_event("metadata_restored", {"findings": len(tables.findings)})
 
     def _findings(self) -> list[EtcdRecord]:
-        context, tables = self._context, self._context.tables
+        context = self._context
+        tables = self._context.tables
         records: list[EtcdRecord] = [
             restore_findings.chunkserver_gone(record.id, describe_server(record))
             for record in tables.chunkservers.values()

@@ -72,7 +72,10 @@ class SegmentLayout:
         `restored_serial` were allocated before the previous restore.
         """
         self._restored_serial = restored_serial
-        self._tables, self._entry, self._traces, self._unreached = tables, facts.entry, traces, unreached
+        self._tables = tables
+        self._entry = facts.entry
+        self._traces = traces
+        self._unreached = unreached
         self._numbers = [each.sn for each in facts.snapshots]
         self._firsts = [each.first_serial for each in facts.snapshots]
         self._ends = [each.end_serial for each in facts.snapshots]
@@ -93,8 +96,11 @@ class SegmentLayout:
         Normally these are the ones at which the copysets report a new or different segment. After a rollback, or if the
         copysets lack a recorded segment, all positions are returned.
         """
-        entry, old, traces = self._entry, self._tables.entries.get(self._entry.id), self._traces
-        present, held = self._tables.segments_of(entry.id), self._tables.held.get(entry.id, ())
+        entry = self._entry
+        old = self._tables.entries.get(self._entry.id)
+        traces = self._traces
+        present = self._tables.segments_of(entry.id)
+        held = self._tables.held.get(entry.id, ())
         is_same = old is not None and (old.first_serial, old.pending_clone) == (entry.first_serial, entry.pending_clone)
         # A restore that skipped the newest facts has assigned segments without knowing all snapshots.
         known = self._tables.snapshots.get(entry.id, ())
@@ -108,7 +114,8 @@ class SegmentLayout:
 
         The resulting changes of records are added to `puts` and `deletes`.
         """
-        tables, held = self._tables, self._held.get(index, [])
+        tables = self._tables
+        held = self._held.get(index, [])
         present = [each] if (each := tables.segments_of(self._entry.id).get(index)) else []
         found = [self._rebuild(first) for first in self._found.get(index, ())]
         segments = [*present, *(each.segment for each in held)]
@@ -177,7 +184,8 @@ class SegmentLayout:
 
     def _assign(self, segments: list[SegmentRecord]) -> list[EtcdRecord]:
         """Return the records for the segments of one index, which are given oldest first."""
-        records, used = list[EtcdRecord](), list[SegmentRecord]()
+        records = list[EtcdRecord]()
+        used = list[SegmentRecord]()
         for segment in segments:
             if self._is_pending(segment):
                 # The cleaner repeats the clone or rollback with the same chunk IDs, unless the volume was purged.

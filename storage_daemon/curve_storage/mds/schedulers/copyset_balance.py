@@ -134,7 +134,10 @@ class _Balancer:
     """Plans the moves of one run of `balance` in one pool."""
 
     def __init__(self, view: ClusterView, place: Place, shares: Mapping[int, float], tolerance: float, turn: int):
-        self._view, self._place, self._shares, self._turn = view, place, shares, turn
+        self._view = view
+        self._place = place
+        self._shares = shares
+        self._turn = turn
         total = sum(shares.values())
         self._average = sum(map(view.stored, shares)) / total
         self._low, self._high = self._average - tolerance, self._average + tolerance
@@ -152,7 +155,8 @@ class _Balancer:
         self._settled: dict[int, bool] = {}
 
     def plan(self) -> list[Step]:
-        fill, nodes = self._fill, [node for node in self._shares if self._view.nodes[node].online]
+        fill = self._fill
+        nodes = [node for node in self._shares if self._view.nodes[node].online]
         steps = self._pair(
             sorted((node for node in nodes if fill(node) > self._high), key=fill, reverse=True),
             sorted((node for node in nodes if fill(node) < self._high), key=self._surplus_bytes),
@@ -233,7 +237,8 @@ class _Balancer:
         def candidates(source: int) -> Iterator[int]:
             # If there are only as many zones as replicas, a replica can move only within its zone.
             zone = view.nodes[source].zone
-            own, others = in_zone.get(zone, ()), (t for t in targets if view.nodes[t].zone != zone)
+            own = in_zone.get(zone, ())
+            others = (t for t in targets if view.nodes[t].zone != zone)
             found: list[int] = []
             for some in (own, others):
                 found += islice((t for t in some if view.can_receive(view.nodes[t])), _MAX_TARGETS)

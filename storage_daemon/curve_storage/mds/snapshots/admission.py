@@ -29,7 +29,8 @@ def _links(tables: Tables, entry: EntryRecord | None) -> Iterator[EntryRecord]:
     A rollback counts only once its snapshot is deleted, so that switching between snapshots makes no chain.
     """
     while entry is not None:
-        own, source = tables.snapshots.get(entry.id, {}), None
+        own = tables.snapshots.get(entry.id, {})
+        source = None
         for volume, sn in entry.sources:
             if volume != entry.id:
                 source = tables.entries.get(volume)
@@ -83,7 +84,8 @@ def check_disks(
         needed: The bytes that the clone would take on each chunkserver if it overwrote all segments that it shares.
         admitted: The same for other clones that have been admitted, but have no segments yet.
     """
-    tables, factor = context.tables, context.config.over_provisioning
+    tables = context.tables
+    factor = context.config.over_provisioning
     pool = context.require_pool(source.pool).id
     # The first clone of a deleted volume takes the place of that volume, whose data is on the disks already.
     is_successor = source.parent == TRASH_ID and not tables.has_live_clones(source.id)

@@ -69,7 +69,8 @@ class SnapshotCleaner:
         return bool(entry.pending_clone or entry.flattening or entry.sent_cut_version != entry.cut_version)
 
     async def _attempt(self, volume: int) -> None:
-        tables, is_done = self._tables, False
+        tables = self._tables
+        is_done = False
         tables.changed_layered.discard(volume)
         try:
             if volume in tables.entries and not tables.is_removable(tables.entries[volume]):
@@ -102,7 +103,8 @@ class SnapshotCleaner:
 
     async def _retire_if_purged(self, volume: int) -> None:
         """Discard the present contents of a purged volume, which remains only for its snapshots and clones."""
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         entry = tables.entries.get(volume)
         if entry is None or entry.status != DELETING or entry.retired or entry.pending_clone:
             return
@@ -115,7 +117,8 @@ class SnapshotCleaner:
 
     async def _free_held_segments(self, volume: int) -> None:
         """Discard the present contents of replaced segments, and forget the segments that no snapshot uses."""
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         entry = tables.entries.get(volume)
         if entry is None or entry.pending_clone or volume not in tables.held:
             return

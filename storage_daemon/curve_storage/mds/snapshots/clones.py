@@ -140,7 +140,8 @@ class Clones:
         )
 
     async def _add(self, volume: int, sn: int, target: CloneTarget, flushed: bool, timeout: float) -> EntryRecord:
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         snapshot = self._snapshots.find("", volume, sn) if sn else None
         source = tables.entries[volume] if snapshot else self._namespace.find_complete_volume(volume)
         origin = Origin(volume, sn, tables.snapshot_name(snapshot) if snapshot else tables.path(source))
@@ -220,7 +221,8 @@ class Clones:
         async with context.locks.hold(volume):
             if not request_id or request_id != self._namespace.find_volume("", volume).rollback_id:
                 entry = self._namespace.find_complete_volume(volume)
-                snapshot, where = self._snapshots.find("", volume, sn), self._tables.path(entry)
+                snapshot = self._snapshots.find("", volume, sn)
+                where = self._tables.path(entry)
                 if VOLUME_LABEL in entry.labels:
                     raise FailedPrecondition(
                         "cannot roll back a volume that holds the objects of a file system, "
@@ -257,7 +259,8 @@ class Clones:
 
     async def complete(self, volume: int, timeout: float) -> None:
         """Carry out the volume's pending clone or rollback, if it has one."""
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         timeout = min(timeout, context.config.fence_timeout)
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)
@@ -270,7 +273,8 @@ class Clones:
             async for indices in batches(sorted({*tables.segments_of(volume), *sources})):
                 await context.state.commit_in_batches(self._new_segments(volume, pending, sources, indices))
             self._admitted.pop(tables.path(entry), None)
-            segments, copysets = tables.segments_of(volume).copy(), tables.copysets_with_layers(volume)
+            segments = tables.segments_of(volume).copy()
+            copysets = tables.copysets_with_layers(volume)
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
             await self._facts.send_key(entry, copysets, timeout)
@@ -290,7 +294,8 @@ class Clones:
 
         A segment that the snapshot lacks is replaced by an empty one.
         """
-        present, born = self._tables.segments_of(volume), chunk_ids.birth_of(pending.serial)
+        present = self._tables.segments_of(volume)
+        born = chunk_ids.birth_of(pending.serial)
         records: list[EtcdRecord] = []
         for index in indices:
             template = sources.get(index) or present[index]
@@ -340,7 +345,8 @@ def _clone_requests(
 ) -> dict[CopysetKey, CloneRequest]:
     ranges: defaultdict[CopysetKey, list[tuple[int, int, int]]] = defaultdict(list)
     for source in sources:
-        first, position = chunk_ids.first_chunk(pending.serial, source.index), 0
+        first = chunk_ids.first_chunk(pending.serial, source.index)
+        position = 0
         for copyset, run in groupby(source.copyset_ids()):
             count = len(list(run))
             ranges[source.pool, copyset].append((first + position, count, source.first_chunk + position))

@@ -238,13 +238,16 @@ class Snapshots:
         The caller must hold the locks of their volumes.
         """
         context = self._context
-        entries, snapshots, cuts = [], [], []
+        entries = []
+        snapshots = []
+        cuts = []
         end_serial = await chunk_ids.reserve(context)
         # Equal times show that snapshots were taken together.
         now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume, holder)
-            sn, version = context.next_epoch(max(entry.sn, 1) - 1), context.next_epoch(entry.cut_version)
+            sn = context.next_epoch(max(entry.sn, 1) - 1)
+            version = context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
             snapshot = replace(draft, sn=sn, size=entry.size, created_ms=now_ms)
             snapshots.append(replace(snapshot, first_serial=entry.first_serial, end_serial=end_serial))
@@ -287,11 +290,13 @@ class Snapshots:
 
     async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
         """Cut several volumes so that no write is acknowledged after one cut and before another."""
-        clock, limit = self._context.clock, HOLD_SECONDS * _USABLE_PART_OF_HOLD
+        clock = self._context.clock
+        limit = HOLD_SECONDS * _USABLE_PART_OF_HOLD
         targets = [(cut, self._tables.copysets_with_layers(cut.volume)) for cut in cuts]
         # This releases nothing yet. It proves that every copyset can commit, so that no writer is held in vain.
         await gather_all([self._cuts.release(cut, copysets, HOLD_SECONDS) for cut, copysets in targets])
-        began, began_wall = clock.monotonic(), clock.wall()
+        began = clock.monotonic()
+        began_wall = clock.wall()
         try:
             hold_ms = int(HOLD_SECONDS * 1000)
             await gather_all([self._cuts.send(cut, copysets, limit, hold_ms) for cut, copysets in targets])
@@ -311,7 +316,8 @@ class Snapshots:
         Raises:
             FailedPrecondition: A replication needs the snapshot to fail over to this site, and is not the caller.
         """
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         volumes = [each.volume for each in snapshots]
         async with context.locks.hold(*volumes):
             present = [each for each in snapshots if tables.find(each) == each]
@@ -334,8 +340,10 @@ class Snapshots:
         The snapshots are dropped from the list that is sent to the copysets, which then keep only the data that clones
         need. The caller must hold the volume's lock.
         """
-        context, tables = self._context, self._tables
-        unused, unreadable = list[SnapshotRecord](), list[SnapshotRecord]()
+        context = self._context
+        tables = self._tables
+        unused = list[SnapshotRecord]()
+        unreadable = list[SnapshotRecord]()
         for snapshot in tables.snapshots_of(volume):
             if snapshot.hidden and len(unused) + len(unreadable) < MAX_CHANGES - 1:
                 dependants = tables.dependants_of(snapshot)

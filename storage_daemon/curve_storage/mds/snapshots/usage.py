@@ -86,14 +86,16 @@ class SpaceMeter:
         context.volumes_at_risk = self._compute_reserve(soon).volumes
 
     def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
-        context, ledger = self._context, self._context.ledger
+        context = self._context
+        ledger = self._context.ledger
         volumes: list[int] = []
         reserved: set[int] = set()
         for pool in context.block_pools():
             disks = {disk for disk in context.members_of_pool(pool) if used_fractions.get(disk, 0) > RESERVED_ABOVE}
             if not disks:
                 continue
-            capacity, charged = context.installed_capacity(pool.name), ledger.totals(pool.name).charged
+            capacity = context.installed_capacity(pool.name)
+            charged = ledger.totals(pool.name).charged
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
             # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
@@ -107,7 +109,8 @@ class SpaceMeter:
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         has_estimates = any(
             context.ledger.totals(pool.name).estimates and not context.describe_local_losses(pool)
             for pool in context.block_pools()
@@ -138,7 +141,8 @@ class SpaceMeter:
 
     async def measure_all(self) -> bool:
         """Measure all volumes, with one request to each copyset that has chunks. Return whether all have answered."""
-        tables, ledger = self._tables, self._context.ledger
+        tables = self._tables
+        ledger = self._context.ledger
         self._unrecorded = dict(tables.entries)
         totals: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
         silent: set[CopysetKey] = set()
@@ -161,7 +165,8 @@ class SpaceMeter:
         return not silent
 
     async def _ask(self, key: CopysetKey) -> bytes | None:
-        record, context = self._tables.copysets.get(key), self._context
+        record = self._tables.copysets.get(key)
+        context = self._context
         if record is not None and context.monitor.is_available(record, context.clock.monotonic()):
             meta = msgspec.msgpack.encode(VolumeRequest(group_id(*key), 0))
             work = self._tables.chunks_in[key] * _SECONDS_PER_CHUNK
@@ -206,7 +211,8 @@ class SpaceMeter:
         if entry.sn:
             await self.measure(entry.id)
         ledger = self._context.ledger
-        own, limit = (ledger.usage(entry.id) or VolumeUsage()).held, snapshot_space.limit_of(entry.size, entry.labels)
+        own = (ledger.usage(entry.id) or VolumeUsage()).held
+        limit = snapshot_space.limit_of(entry.size, entry.labels)
         # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
         held = own + ledger.held_by_deleted_sources(entry.id)
         if 2 * held >= limit:
@@ -250,7 +256,8 @@ class SpaceMeter:
                 await self._context.state.commit(replace(entry, flattening=True))
 
     def _purge_trashed_clones(self, entry: EntryRecord) -> None:
-        ledger, tenant = self._context.ledger, tenant_of(entry.owner, entry.labels)
+        ledger = self._context.ledger
+        tenant = tenant_of(entry.owner, entry.labels)
         chosen: set[int] = set()
         for snapshot in self._tables.snapshots_of(entry.id):
             clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []

@@ -13,7 +13,9 @@ from curve_storage.mds.state.tables import CopysetKey, Tables
 
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
-VOLUME, FILESYSTEM, DATA_SKIPPED = "volume_found", "filesystem_found", "data_skipped"
+VOLUME = "volume_found"
+FILESYSTEM = "filesystem_found"
+DATA_SKIPPED = "data_skipped"
 SKIPPED = _COPYSETS_SKIPPED, _CHUNKSERVERS_SKIPPED = "copysets_skipped", "chunkservers_skipped"
 """The kinds of findings after which segments and facts may exist that the metadata lacks."""
 SKIPPED_REMEDY = (

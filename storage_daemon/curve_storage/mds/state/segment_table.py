@@ -86,7 +86,8 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
 
     def put(self, record: SegmentRecord) -> None:
         if record.index in self._packed:
-            self._copysets, self._examined = (), 0
+            self._copysets = ()
+            self._examined = 0
         placement = _pack_placement(record.pool, record.copysets)
         self._packed[record.index] = _IDENTITY.pack(record.first_chunk, record.born) + placement
         if record.newer is not msgspec.UNSET:
@@ -97,7 +98,8 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
     def remove(self, index: int) -> None:
         del self._packed[index]
         self._newer.pop(index, None)
-        self._copysets, self._examined = (), 0
+        self._copysets = ()
+        self._examined = 0
 
     def copy(self, *, born_by: int | None = None) -> VolumeSegments:
         """Return a copy, optionally without the segments that were created after the snapshot number `born_by`."""

@@ -111,14 +111,16 @@ class StandbyTables:
                 await self._catch_up(marker)
             except Unavailable as error:
                 self._discard(error)
-            copy, self._copy = self._copy, None
+            copy = self._copy
+            self._copy = None
             return copy[0] if copy is not None else None
 
     async def _write(self, pairs: Mapping[bytes, bytes]) -> int:
         return (await self._client.txn(puts=pairs, repeatable=True)).revision
 
     async def _load(self) -> None:
-        marker, tables = await _mark(self._write), Tables()
+        marker = await _mark(self._write)
+        tables = Tables()
         # A restore that begins after the marker is noticed when catching up.
         restore = await self._client.get(_RESTORE_KEY)
         if restore is not None and is_partial_backup(restore.value):

@@ -362,7 +362,8 @@ class Tables:
         (self.unestablished.discard if record.established else self.unestablished.add)(key)
 
     def _move(self, key: CopysetKey, before: tuple[int, ...], after: tuple[int, ...]) -> None:
-        chunks, pool = self.chunks_in.get(key, 0), self.members_in.setdefault(key[0], Tally())
+        chunks = self.chunks_in.get(key, 0)
+        pool = self.members_in.setdefault(key[0], Tally())
         for member in before:
             if member not in after:
                 self.copysets_of[member].discard(key)
@@ -550,7 +551,8 @@ class ClusterState:
         return count
 
     async def _read_records(self) -> int:
-        marker, prefixes = RestoreRecord(id=0).key, [PREFIX]
+        marker = RestoreRecord(id=0).key
+        prefixes = [PREFIX]
         if any([key == marker and is_partial_backup(value) async for key, value in self._store.load(marker)]):
             prefixes = [f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/", marker]
         count = 0
@@ -636,7 +638,8 @@ class ClusterState:
 
         The store is returned once the commits that are in flight have finished.
         """
-        self.refusal, self.surrendered = error, True
+        self.refusal = error
+        self.surrendered = True
         while self._commits_in_flight:
             await asyncio.sleep(0.01)
         return self._store

@@ -269,7 +269,8 @@ class HeartbeatHandler:
     def _add_operation_orders(self, chunkserver: int, now: float, reply: HeartbeatResult) -> None:
         """Add to the reply the pending membership and leader changes of the copysets that this chunkserver leads."""
         context = self._context
-        leads, running = context.monitor.servers[chunkserver].leads, context.operations.running
+        leads = context.monitor.servers[chunkserver].leads
+        running = context.operations.running
         for key in sorted(running.keys() & leads) if running else ():
             report = context.monitor.leaders.get(key)
             if report is None or report.leader != chunkserver:

@@ -28,7 +28,9 @@ async def replace_isolated_leaders(context: MdsContext, caller: CopysetCaller) -
 
 def _find_successors(context: MdsContext) -> dict[CopysetKey, list[int]]:
     """Return the online members of each copyset that has an offline member and a quorum, but no online leader."""
-    tables, monitor, now = context.tables, context.monitor, context.clock.monotonic()
+    tables = context.tables
+    monitor = context.monitor
+    now = context.clock.monotonic()
     lost = [
         keys
         for chunkserver_id, keys in tables.copysets_of.items()

@@ -138,7 +138,8 @@ class MetadataVersionGuard:
         """The highest metadata version number (stamp) that any chunkserver has reported."""
         self._latest_marks: set[MetadataMark] = set()
         """The marks with the highest version number that heartbeats have carried during a restore."""
-        self._mark, self._mark_commits = NO_MARK, -1
+        self._mark = NO_MARK
+        self._mark_commits = -1
         self._witnesses: set[int] = set()
         self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
@@ -216,7 +217,8 @@ class MetadataVersionGuard:
         The result is empty until enough chunkservers have confirmed that the metadata is up to date. If they stored a
         version of metadata that is rejected a moment later, it would make the newest metadata look outdated.
         """
-        state, tables = self._context.state, self._context.tables
+        state = self._context.state
+        tables = self._context.tables
         assert tables.cluster is not None
         if not (self._begun and self._confirmation.is_set()):
             return NO_MARK
@@ -351,7 +353,8 @@ class MetadataVersionGuard:
         data too. The term is not simply restarted on every check, because enough new terms would make the outdated
         metadata look like the newest.
         """
-        state, tables = self._context.state, self._context.tables
+        state = self._context.state
+        tables = self._context.tables
         assert tables.cluster is not None
         if not state.surrendered and not await state.matches_store(
             tables.cluster, CounterRecord(name=STAMP, reserved=tables.counters.get(STAMP, 0))
@@ -362,7 +365,8 @@ class MetadataVersionGuard:
 
     def _needed(self, known: int, waited: float) -> int:
         """Return how many `known` chunkservers must confirm the metadata, `waited` seconds after the election."""
-        all_of_them, beat = min(known, MAX_WITNESSES), self._context.config.heartbeat
+        all_of_them = min(known, MAX_WITNESSES)
+        beat = self._context.config.heartbeat
         if waited < FULL_CONFIRMATION_TIMEOUT:
             return all_of_them
         if waited < beat.grace:

@@ -19,7 +19,8 @@ def may_have_unreported_move(context: MdsContext, chunkserver: int) -> bool:
     That is possible if a copyset in the same pool has no known leader and a member without a full report. The
     member may never return, so this blocks only automatic retirement, not an administrator's request.
     """
-    tables, monitor = context.tables, context.monitor
+    tables = context.tables
+    monitor = context.monitor
     place = tables.chunkservers[chunkserver].place
     return any(
         key not in monitor.leaders
@@ -45,7 +46,8 @@ def is_move_target(context: MdsContext, chunkserver: int) -> bool:
 
 def _is_needed_for_election(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote."""
-    monitor, records = context.monitor, context.tables.copysets
+    monitor = context.monitor
+    records = context.tables.copysets
     return any(
         chunkserver in replica.voters and replica.epoch >= records[key].epoch
         for key in monitor.leaderless & records.keys()

@@ -134,7 +134,8 @@ async def _delete(context: MdsContext, records: Iterable[EtcdRecord]) -> None:
 
 
 async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
-    tables, members = context.tables, context.members_of_pool(pool)
+    tables = context.tables
+    members = context.members_of_pool(pool)
     lost = [
         replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
         for record in tables.chunkservers.values()

@@ -57,7 +57,8 @@ async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
 
 
 def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
-    tables, where = context.tables, f"pool {pool.name}"
+    tables = context.tables
+    where = f"pool {pool.name}"
     if tables.findings or tables.restore is not None:
         raise FailedPrecondition(
             "cannot delete a pool before a restore has been accepted, because the restore may find data in it",

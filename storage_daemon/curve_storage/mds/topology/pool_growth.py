@@ -55,7 +55,8 @@ def as_candidates(nodes: Sequence[ChunkServerView], replicas: int, zones: int) -
 
 async def grow_pools(context: MdsContext) -> int:
     """Add copysets to the pools that have too few for their disks, and return how many were added."""
-    tables, now = context.tables, context.clock.monotonic()
+    tables = context.tables
+    now = context.clock.monotonic()
     context.first_election_due = {key: due for key, due in context.first_election_due.items() if due > now}
     if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
         return 0
@@ -69,7 +70,8 @@ async def grow_pools(context: MdsContext) -> int:
 
 
 async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
-    tables, now = context.tables, context.clock.monotonic()
+    tables = context.tables
+    now = context.clock.monotonic()
     per_server = copysets_per_server(context.config, pool.place)
 
     def missing(servers: int) -> int:
@@ -81,7 +83,8 @@ async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
     nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
     # Full disks count, but cannot take a replica.
     serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
-    load, max_load = Counter(tables.members_in.get(pool.id)), _MAX_LOAD_FACTOR * per_server
+    load = Counter(tables.members_in.get(pool.id))
+    max_load = _MAX_LOAD_FACTOR * per_server
     usable = [node for node in serving if node.writable and load[node.id] < max_load]
     if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
         return 0
@@ -122,7 +125,8 @@ def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: i
 
 async def _store(context: MdsContext, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
     """Store the planned copysets and return their number. Stop early if the pool or a member has changed meanwhile."""
-    tables, added = context.tables, 0
+    tables = context.tables
+    added = 0
     number = _first_id(context, pool)
     while batch := planned[added : added + MAX_CHANGES - 1]:
         async with context.topology_lock:

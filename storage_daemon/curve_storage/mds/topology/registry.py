@@ -150,7 +150,8 @@ class TopologyRegistry:
 
         Such a disk is accepted, because copysets may need its replicas.
         """
-        cluster, tables = self._context.tables.cluster, self._context.tables
+        cluster = self._context.tables.cluster
+        tables = self._context.tables
         mine = cluster is not None and registration.mark.cluster == cluster.cluster_id
         accepted = self._context.config.serve_older_metadata or self._version_guard.is_superseded_by_restore(
             registration.mark
@@ -341,7 +342,8 @@ class TopologyRegistry:
         if changed() is self._context.tables.chunkservers[chunkserver]:
             return
         async with self._context.topology_lock:
-            record, after = self._context.tables.chunkservers[chunkserver], changed()
+            record = self._context.tables.chunkservers[chunkserver]
+            after = changed()
             if after is record:
                 return
             await self._context.state.commit(after)
@@ -402,7 +404,8 @@ class TopologyRegistry:
 
     def _check_destination(self, record: ChunkServerRecord) -> None:
         """Raise FailedPrecondition if no other chunkserver can take some of this one's replicas."""
-        context, now = self._context, self._context.clock.monotonic()
+        context = self._context
+        now = self._context.clock.monotonic()
         if any(map(context.is_lost_local, context.tables.copysets_of.get(record.id, ()))):
             raise FailedPrecondition(
                 f"cannot drain chunkserver {record.id}: it is out of service, and has the only replica of its data",
@@ -537,7 +540,8 @@ class TopologyRegistry:
 
     def _check_name_unambiguous(self, name: str) -> None:
         """Raise FailedPrecondition if the name in a StorageClass would stand for both replicated and local pools."""
-        short, local = split_pool_name(name)[0], is_local_pool(name)
+        short = split_pool_name(name)[0]
+        local = is_local_pool(name)
         for other in self._context.tables.pools.values():
             if other.is_local != local and split_pool_name(other.name)[0] == short:
                 raise FailedPrecondition(
@@ -581,7 +585,8 @@ class TopologyRegistry:
             )
 
     def _candidates(self, place: Place, replicas: int, zones: int) -> Sequence[placement.PlacementCandidate]:
-        context, now = self._context, self._context.clock.monotonic()
+        context = self._context
+        now = self._context.clock.monotonic()
         ids = [record.id for record in context.tables.chunkservers.values() if record.place == place]
         if not ids:
             kind, name = place

@@ -48,7 +48,9 @@ class LazyCopysetViews(Mapping[CopysetKey, CopysetView]):
     """A mapping of all copysets as the schedulers see them. Each value is built on first access."""
 
     def __init__(self, tables: Tables, monitor: ClusterMonitor, now: float) -> None:
-        self._tables, self._monitor, self._now = tables, monitor, now
+        self._tables = tables
+        self._monitor = monitor
+        self._now = now
         self._cache: dict[CopysetKey, CopysetView] = {}
 
     def __getitem__(self, key: CopysetKey) -> CopysetView:
@@ -64,7 +66,8 @@ class LazyCopysetViews(Mapping[CopysetKey, CopysetView]):
         return len(self._tables.copysets)
 
     def _build(self, key: CopysetKey) -> CopysetView:
-        record, monitor = self._tables.copysets[key], self._monitor
+        record = self._tables.copysets[key]
+        monitor = self._monitor
         pool = self._tables.pools[record.pool]
         report = monitor.leaders.get(key)
         learners = report.learners if report is not None else ()
@@ -133,7 +136,8 @@ def sort_by_urgency(
     attempts = {key: each.total() for key, each in operations.failed_attempts.items()}
 
     def rank(key: CopysetKey) -> tuple[bool, int, int, bool]:
-        members, replicas = tables.copysets[key].members, tables.pools[key[0]].replicas
+        members = tables.copysets[key].members
+        replicas = tables.pools[key[0]].replicas
         whole = key not in lost and len(present.intersection(members)) >= replicas
         absent = replicas - len(online.intersection(members)) + lost.get(key, 0)
         return whole, -absent, attempts.get(key, 0), failed.isdisjoint(members)
@@ -182,10 +186,12 @@ class CopysetSizes:
     """
 
     def __init__(self, tables: Tables, monitor: ClusterMonitor) -> None:
-        self._chunks, self._reported = tables.chunks_in, monitor.sizes
+        self._chunks = tables.chunks_in
+        self._reported = monitor.sizes
 
     def __call__(self, keys: Iterable[CopysetKey]) -> int:
-        chunks, reported = self._chunks, self._reported
+        chunks = self._chunks
+        reported = self._reported
         return sum(size if (size := reported.get(key)) is not None else chunks.get(key, 0) * CHUNK_SIZE for key in keys)
 
 
@@ -193,7 +199,8 @@ class CopysetsByLeader(Mapping[int, set[CopysetKey]]):
     """A mapping from each chunkserver to the copysets that it leads, limited to copysets in the metadata."""
 
     def __init__(self, tables: Tables, monitor: ClusterMonitor) -> None:
-        self._tables, self._monitor = tables, monitor
+        self._tables = tables
+        self._monitor = monitor
 
     def __getitem__(self, chunkserver_id: int) -> set[CopysetKey]:
         return self._monitor.servers[chunkserver_id].leads & self._tables.copysets.keys()

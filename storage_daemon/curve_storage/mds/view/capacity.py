@@ -47,7 +47,8 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
     if len(zone_sizes) < zones or len(disks) < replicas:
         return 0, ()
     machines = [(disk.zone, disk.machine or number) for number, disk in enumerate(disks)]
-    per_machine, per_zone = max(1, replicas - len(set(machines)) + 1), replicas - zones + 1
+    per_machine = max(1, replicas - len(set(machines)) + 1)
+    per_zone = replicas - zones + 1
     usable = zone_sizes.total() / replicas
     # Each round lowers the estimate to what fits if the disks, machines and zones that are at their limit now remain
     # there. A round that changes the estimate adds at least one copy to those, so there are at most `replicas` rounds.

@@ -170,7 +170,8 @@ class SpaceLedger:
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
         self.refresh()
-        found, waiting = set(), [volume]
+        found = set()
+        waiting = [volume]
         while waiting:
             entry = self._tables.entries[waiting.pop()]
             if entry.parent == TRASH_ID:
@@ -237,7 +238,8 @@ class SpaceLedger:
                 self._update(volume)
 
     def _update(self, volume: int) -> None:
-        entry, old = self._tables.entries.get(volume), self._accounts.get(volume)
+        entry = self._tables.entries.get(volume)
+        old = self._accounts.get(volume)
         if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
             self._early_purges.pop(volume, None)
         if entry is None:
@@ -279,25 +281,32 @@ class SpaceLedger:
         self._changed.update(account.sources, account.shared)
 
     def _compute(self, entry: EntryRecord) -> Account:
-        usage, snapshot_need = self._usage_or_estimate(entry), self._snapshot_need(entry)
+        usage = self._usage_or_estimate(entry)
+        snapshot_need = self._snapshot_need(entry)
         sources = frozenset(source for source, _ in entry.sources) - {entry.id}
-        need, deleted_ms, shared = Need.IN_USE, entry.deleted_ms, {}
+        need = Need.IN_USE
+        deleted_ms = entry.deleted_ms
+        shared = {}
         charged = reclaimable = limit = kept = excess = 0
         if snapshot_need is Need.TRASH:
             deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
         if entry.parent != TRASH_ID:
-            charged, limit = entry.size + usage.held, snapshot_space.limit_of(entry.size, entry.labels)
+            charged = entry.size + usage.held
+            limit = snapshot_space.limit_of(entry.size, entry.labels)
             if snapshot_need is Need.TRASH:
                 reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 charged = entry.size
-            shared, excess = self._shared(entry), min(usage.stored, charged - reclaimable) - entry.size
+            shared = self._shared(entry)
+            excess = min(usage.stored, charged - reclaimable) - entry.size
         elif snapshot_need is Need.IN_USE:
             reclaimable = 0 if self.is_purged(entry) else usage.unshared
             kept = max(0, usage.stored - usage.unshared - self._inherited(entry.id))
             charged = kept + reclaimable
         elif snapshot_need is Need.TRASH or not self.is_purged(entry):
-            need, charged, reclaimable = Need.TRASH, usage.stored, usage.stored
+            need = Need.TRASH
+            charged = usage.stored
+            reclaimable = usage.stored
         else:
             need = Need.NONE
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)

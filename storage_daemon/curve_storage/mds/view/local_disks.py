@@ -30,7 +30,8 @@ def may_be_mount_point(tables: Tables, monitor: ClusterMonitor, disk: int, now: 
     again. This is ruled out once it has been online together with every disk that holds the pool's data. Their
     heartbeats must overlap too, because a disk still counts as online for a moment after it stops.
     """
-    record, own = tables.chunkservers[disk], monitor.servers.get(disk)
+    record = tables.chunkservers[disk]
+    own = monitor.servers.get(disk)
     if tables.copysets_of.get(disk) or not record.is_local or (pool := tables.pool_named(record.pool)) is None:
         return False
     for member in tables.members_in.get(pool.id, ()):
@@ -44,7 +45,8 @@ def may_be_mount_point(tables: Tables, monitor: ClusterMonitor, disk: int, now: 
 
 def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now: float) -> str:
     """Return what has happened to the replica of a local copyset, or "" if it is intact or the pool is not local."""
-    pool, record = tables.pools.get(key[0]), tables.copysets.get(key)
+    pool = tables.pools.get(key[0])
+    record = tables.copysets.get(key)
     if pool is None or record is None or not pool.is_local:
         return ""
     record = replace(record, members=_find_voters(monitor, record))

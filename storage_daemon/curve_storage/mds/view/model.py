@@ -205,7 +205,8 @@ class ClusterView:
                     on.setdefault(member, []).append(group.key)
                 if group.leader:
                     led.setdefault(group.leader, []).append(group.key)
-            self.by_member, self.by_leader = on, led
+            self.by_member = on
+            self.by_leader = led
         self.load = dict.fromkeys(self.nodes, 0)
         for node, keys in self.by_member.items():
             self.load[node] = len(keys)

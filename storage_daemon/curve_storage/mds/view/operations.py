@@ -175,7 +175,8 @@ class Operations:
         if decision is OperationDecision.WAIT:
             progress = (report.term, report.change_progress)
             if report.change_progress and operation.step.target in report.learners and progress > operation.progress:
-                operation.progress, operation.deadline = progress, now + self.change_timeout
+                operation.progress = progress
+                operation.deadline = now + self.change_timeout
             return None, None
         return None, self._finish(operation, "done" if decision is OperationDecision.DONE else "failed", why, now)
 

@@ -154,7 +154,9 @@ class ClusterMonitor:
             state = self.servers[chunkserver] = ServerState(now, wall, now, beat)
         elif now - state.last_seen >= self._limits.unhealthy_after:
             state.online_since = now
-        state.last_seen, state.last_seen_wall, state.beat = now, wall, beat
+        state.last_seen = now
+        state.last_seen_wall = wall
+        state.beat = beat
         return state
 
     def online(self, chunkserver: int, now: float) -> OnlineState:

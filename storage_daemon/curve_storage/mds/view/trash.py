@@ -39,7 +39,8 @@ def choose_to_purge(
     protected: Counter[str] = Counter()
     candidates = []
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
-        account, others = accounts[volume], sorted(losers[volume] - {tenant})
+        account = accounts[volume]
+        others = sorted(losers[volume] - {tenant})
         if with_room := [each for each in others if protected[each] + account.reclaimable <= share]:
             protected[with_room[0]] += account.reclaimable
         else:

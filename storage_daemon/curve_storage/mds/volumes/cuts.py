@@ -75,7 +75,8 @@ class Cuts:
 
         The caller must not hold the volume's lock.
         """
-        context, tables = self._context, self._context.tables
+        context = self._context
+        tables = self._context.tables
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)
             if entry is None or entry.sent_cut_version == entry.cut_version:

@@ -111,8 +111,10 @@ class FactRecorder:
 
     async def record(self, volume: int, timeout: float) -> None:
         """Copy a volume's current metadata to copysets, and return once one has committed it, or raise Unavailable."""
-        clock, timeout = self._context.clock, min(timeout, self._context.config.fence_timeout)
-        deadline, silent = clock.monotonic() + timeout, set[CopysetKey]()
+        clock = self._context.clock
+        timeout = min(timeout, self._context.config.fence_timeout)
+        deadline = clock.monotonic() + timeout
+        silent = set[CopysetKey]()
         for _ in range(math.ceil(timeout / _RETRY_SECONDS)):
             if await self._attempt(volume, max(_TIMEOUT_SECONDS, (deadline - clock.monotonic()) / 2), silent):
                 return
@@ -159,7 +161,8 @@ class FactRecorder:
 
         Such changes come from background work or from an earlier leader, for example.
         """
-        tables, changed = self._tables, self._tables.changed_facts
+        tables = self._tables
+        changed = self._tables.changed_facts
         # A directory is part of many paths, and a deleted pool takes homes with it.
         directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
         if directories or self._deleted_pools != len(tables.deleted_pools):
@@ -180,7 +183,8 @@ class FactRecorder:
 
     async def _catch_up(self, volume: int) -> None:
         self._tables.changed_facts.discard(volume)
-        is_done, silent = False, set[CopysetKey]()
+        is_done = False
+        silent = set[CopysetKey]()
         try:
             is_done = await self._attempt(volume, _TIMEOUT_SECONDS, silent, trust_etcd=True) or (
                 bool(silent) and await self._attempt(volume, _TIMEOUT_SECONDS, silent)
@@ -195,13 +199,16 @@ class FactRecorder:
         The digest in etcd spares a new leader from sending the facts of all volumes. Only background work trusts it,
         because the previous leader may have sent other facts just before it crashed.
         """
-        context, tables = self._context, self._tables
+        context = self._context
+        tables = self._tables
         async with self._locks.hold(volume):
             entry = tables.entries.get(volume)
             if entry is None or entry.directory or context.find_pool(entry.pool) is None:
                 return True
-            facts, home = VolumeFacts.of(tables, entry).encode(), tables.homes.get(volume, HomeRecord(volume=volume))
-            digest, homes = digest_of(facts), tuple(key for key in home.copysets if key in tables.copysets)
+            facts = VolumeFacts.of(tables, entry).encode()
+            home = tables.homes.get(volume, HomeRecord(volume=volume))
+            digest = digest_of(facts)
+            homes = tuple(key for key in home.copysets if key in tables.copysets)
             if homes == home.copysets and digest == self._recorded.get(volume, home.digest if trust_etcd else b""):
                 return True
             if not (targets := self._choose(entry, homes, silent)):

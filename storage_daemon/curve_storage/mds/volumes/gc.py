@@ -65,7 +65,8 @@ class VolumeGarbageCollector:
 
         Each tenant keeps its guaranteed share of the trash.
         """
-        context, tables = self._context, self._context.tables
+        context = self._context
+        tables = self._context.tables
         for pool in context.block_pools():
             if not context.ledger.totals(pool.name).reclaimable:
                 continue
@@ -79,7 +80,8 @@ class VolumeGarbageCollector:
             if self._have_data_in(copysets, removing):
                 continue
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * trash.MIN_FREE_FRACTION)
-            capacity, helps = context.installed_capacity(pool.name), partial(self._have_data_in, copysets)
+            capacity = context.installed_capacity(pool.name)
+            helps = partial(self._have_data_in, copysets)
             context.purge_early(trash.choose_to_purge(context.ledger, pool.name, capacity, wanted, may_purge=helps)[0])
         await self._finish_early_purges()
 

@@ -169,7 +169,8 @@ class Namespace:
                 return self._check_matches(
                     existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted, sector=sector
                 )
-            keys, rng = self._context.master_keys, self._context.rng
+            keys = self._context.master_keys
+            rng = self._context.rng
             data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
             with self._context.reserve_space(pool, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(

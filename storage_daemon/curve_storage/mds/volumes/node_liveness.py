@@ -69,7 +69,8 @@ class NodeLiveness:
 
         For a node that has not contacted this MDS yet, the time without contact is counted from the first such call.
         """
-        now, result = self._context.clock.monotonic(), dict[str, NodeHoldings]()
+        now = self._context.clock.monotonic()
+        result = dict[str, NodeHoldings]()
         for entry in self._context.tables.entries.values():
             for node in entry.nodes:
                 # The attachment of an object server or of a replication does not belong to a node.
@@ -94,8 +95,10 @@ class NodeLiveness:
             FailedPrecondition: The node has been silent for less than `silent` seconds or less than `session_ttl`.
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
-        context, now = self._context, self._context.clock.monotonic()
-        deadline, silence = now + timeout, now - self._last_seen.get(node, now)
+        context = self._context
+        now = self._context.clock.monotonic()
+        deadline = now + timeout
+        silence = now - self._last_seen.get(node, now)
         if silence < max(silent, context.config.session_ttl):
             raise FailedPrecondition(
                 f"cannot fence the node: it has been silent for only {silence:.0f} s, counted from its last contact "

@@ -94,7 +94,8 @@ class Segments:
 
     async def add(self, entry: EntryRecord, index: int, timeout: float, *, unrestored: bool = False) -> SegmentRecord:
         """Allocate a segment that the volume lacks. The caller must hold the volume's lock."""
-        volume, limit = entry.id, min(timeout, self._context.config.fence_timeout)
+        volume = entry.id
+        limit = min(timeout, self._context.config.fence_timeout)
         entry = await self._attachments.fence(entry, timeout)
         pool, copysets = self.choose(entry)
         with self._context.allocating_in(pool.id):

@@ -106,4 +106,7 @@ class MetadataVersionFile:
             return
         finally:
             self._writing = False
-        self.stored, self.now_ms, self.kept_ms, self._kept_timeout_ms = received, now_ms, kept_ms, timeout_ms
+        self.stored = received
+        self.now_ms = now_ms
+        self.kept_ms = kept_ms
+        self._kept_timeout_ms = timeout_ms

@@ -185,7 +185,8 @@ class HeartbeatSender:
         return self.last_success is not None and next_one - self.last_success <= self._max_quiet_seconds
 
     def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
-        copysets, changed = self._copysets, self._host.take_changed_statuses()
+        copysets = self._copysets
+        changed = self._host.take_changed_statuses()
         gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.newer
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
         self._beats += 1
@@ -193,9 +194,11 @@ class HeartbeatSender:
         statuses = self._host.statuses() if full else changed
         signatures = dict(known)
         self._lagging_voters.remove(gone)
-        changed_reports, now = [], self._clock.monotonic()
+        changed_reports = []
+        now = self._clock.monotonic()
         for status in statuses:
-            unreached, behind = self.unreached(status), self._lagging_voters.update(status, now)
+            unreached = self.unreached(status)
+            behind = self._lagging_voters.update(status, now)
             size = self.replica_size(status.group) if status.role is Role.LEADER else None
             signatures[status.group] = reports.signature(status, unreached, behind, size)
             if known.get(status.group) != signatures[status.group]:

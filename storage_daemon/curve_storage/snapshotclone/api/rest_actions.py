@@ -56,7 +56,11 @@ _CODES: Mapping[type[errors.CurveError], Code] = {
     errors.Overloaded: Code.TOO_MANY_TASKS,
 }
 _SNAPSHOT_STATUS = {pb.STATE_DONE: 0, pb.STATE_RUNNING: 1, pb.STATE_DELETING: 2, pb.STATE_FAILED: 5}
-_DONE, _CLONING, _RECOVERING, _ERROR, _META_INSTALLED = 0, 1, 2, 5, 7
+_DONE = 0
+_CLONING = 1
+_RECOVERING = 2
+_ERROR = 5
+_META_INSTALLED = 7
 _NEXT_STEP = {"snapshot": 0, "create": 0, "clone": 0, "fill": 4, "flatten": 4, "publish": 6}
 _END_STEP = 8
 
@@ -112,7 +116,8 @@ class _Request:
 
     async def _create_snapshot(self) -> Reply:
         self._check_task_limit()
-        name, volume = self._require("Name"), await self._get_volume("File")
+        name = self._require("Name")
+        volume = await self._get_volume("File")
         request = pb.CreateBackupRequest(volume=mds_pb2.VolumeRef(id=volume.id), name=name)
         return {"UUID": (await self._manager.create_backup(request)).id}
 
@@ -151,8 +156,11 @@ class _Request:
 
     async def _clone(self) -> Reply:
         self._check_task_limit()
-        manager, user, lazy = self._manager, self._user, self._is_lazy()
-        path, pool = self._require("Destination"), self._parameters.get("Poolset", "")
+        manager = self._manager
+        user = self._user
+        lazy = self._is_lazy()
+        path = self._require("Destination")
+        pool = self._parameters.get("Poolset", "")
         await self._check_directory_owner(path)
         if not self._require("Source").startswith("/"):
             target = TargetVolume(path=path, owner=user, pool=pool)
@@ -168,7 +176,8 @@ class _Request:
     async def _recover(self) -> Reply:
         self._check_task_limit()
         self._is_lazy()
-        volume, backup = await self._get_volume("Destination"), await self._get_backup("Source", "Destination")
+        volume = await self._get_volume("Destination")
+        backup = await self._get_backup("Source", "Destination")
         if {VOLUME_LABEL, "csi.driver"} & set(volume.labels):
             raise _Refusal(
                 Code.UNSUPPORTED, "cannot replace the volume of a PVC or a file system. Restore into a new volume"
@@ -267,7 +276,8 @@ class _Request:
         wanted = [(field, self._parameters[name]) for name, field in filters.items() if name in self._parameters]
         rows = [row for row in rows if self._user in (ROOT, row["User"])]
         rows = [row for row in rows if all(str(row[field]) == value for field, value in wanted)]
-        start, limit = self._number("Offset", 0), min(self._number("Limit", 10), _MAX_PAGE)
+        start = self._number("Offset", 0)
+        limit = min(self._number("Limit", 10), _MAX_PAGE)
         return {"TotalCount": len(rows), key: rows[start : start + limit]}
 
     def _check_owner(self, owner: str) -> None:

@@ -65,9 +65,11 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
             return path in ("", header.volume_path) and (has_labels or not header.name)
 
         catalog = self._authorize(context, caller_identity.VIEWER).catalog
-        path, labels = request.volume_path, dict(request.labels)
+        path = request.volume_path
+        labels = dict(request.labels)
         backups, more = await catalog.list_page(wanted, after=request.start_after, name=request.name)
-        reply, size = pb.ListBackupsReply(more=more), 0
+        reply = pb.ListBackupsReply(more=more)
+        size = 0
         for backup in backups:
             if size >= PAGE_BYTES:
                 reply.more = True

@@ -157,7 +157,8 @@ class Collector:
 
         An interrupted pass is continued. Raises CurveError if the store, etcd or the MDS is down.
         """
-        state, repository = await self._load(), self._repository
+        state = await self._load()
+        repository = self._repository
         if not state.current:
             state = await self._save(state, current=secrets.token_hex(8))
         cluster_id = await self._context.get_cluster_id()
@@ -219,7 +220,8 @@ class Collector:
 
     async def _read_usage(self, series: str, begun: Collection[str]) -> _Usage:
         """Read the indexes that are listed, and ask for those of the other backups that are known to have begun."""
-        usage, listed = _Usage(), await self._repository.list_ids(series)
+        usage = _Usage()
+        listed = await self._repository.list_ids(series)
         for backup_id in sorted(listed.union(begun)):
             try:
                 usage.add(await self._repository.read_index(backup_id))
@@ -286,7 +288,8 @@ class Collector:
 
         Damage is thus reported by every pass, for as long as a backup uses the pack.
         """
-        context, share = self._context, self._verified_share(state)
+        context = self._context
+        share = self._verified_share(state)
         suspect = await self._repository.find_unusable(index, objects)
         # The first pass does not know the size of the store, and so cannot choose a share that keeps to the limit.
         if not state.stored_bytes and state.seen_bytes * share > context.config.verified_bytes_per_day:

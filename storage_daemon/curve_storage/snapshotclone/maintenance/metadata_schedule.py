@@ -59,7 +59,8 @@ class MetadataSchedule(ScrapeCollector):
 
     async def _retry(self, *, is_first: bool) -> float:
         """Try until there is a recent backup, and return the seconds until the next one is due."""
-        backoff, failures = Backoff(_POLL_SECONDS, min(_MAX_RETRY_SECONDS, self._config.interval)), 0
+        backoff = Backoff(_POLL_SECONDS, min(_MAX_RETRY_SECONDS, self._config.interval))
+        failures = 0
         while True:
             try:
                 # A new cluster has nothing to back up, and the MDS itself reports that it has lost its metadata.

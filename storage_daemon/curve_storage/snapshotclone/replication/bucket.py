@@ -182,7 +182,8 @@ class Bucket:
         Returns the sizes of the remaining objects by name.
         """
         directory = self._data(self._own)
-        stored, self._stored = self._stored, None
+        stored = self._stored
+        self._stored = None
         if stored is None:
             stored = await list_directory(await self.store.open(), directory, self.store.timeout)
         kept = {name: size for name, size in stored.items() if offer and name.startswith(offer)}

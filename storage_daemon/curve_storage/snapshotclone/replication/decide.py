@@ -182,7 +182,8 @@ def find_outgoing(own: State, peer: State | None) -> Send | None:
     """
     if peer is None or peer.role != "standby":
         return None
-    base, offer = find_common(own, peer), own.offer
+    base = find_common(own, peer)
+    offer = own.offer
     if offer and offer.base == base and offer.point in own.points and _is_newer(offer.point, peer):
         return Send(offer.point, base, _find_open_damage(peer, offer))
     if own.head and own.head.author == own.id and _is_newer(own.head, peer):
@@ -253,14 +254,16 @@ def _needs_higher_number(site: Site, peer: State | None) -> bool:
 
 
 def _find_acceptable(site: Site, peer: State | None) -> Offer | None:
-    own, offer = site.state, find_incoming(site.state, peer)
+    own = site.state
+    offer = find_incoming(site.state, peer)
     if offer is None or offer.base not in (None, *own.points) or _find_open_damage(own, offer):
         return None
     return None if find_unique(site, peer) else offer
 
 
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
-    own, common = site.state, find_common(site.state, peer)
+    own = site.state
+    common = find_common(site.state, peer)
     points = sorted(own.points)
     if own.role == "primary" and not _keeps_points(site):
         return tuple(points)

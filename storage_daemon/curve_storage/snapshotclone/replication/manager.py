@@ -153,7 +153,8 @@ class ReplicationManager:
             async with self._interrupt(runner), self._joining:
                 self._check_free(local.name, listed)
                 await local.save(records.with_request(local.record, request, listed))
-                runner.is_observed, runner.error = False, None
+                runner.is_observed = False
+                runner.error = None
 
     async def _find_members(self, request: pb.ApplyRequest) -> list[Member]:
         members: dict[int, Member] = {}
@@ -239,7 +240,8 @@ class ReplicationManager:
                     await context.table.write_state(records.PREFIX + name, stored.get(name))
                 await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
             await self._stop(*self._tasks)
-            self._restored_ms, self._runners = restored_ms, {}
+            self._restored_ms = restored_ms
+            self._runners = {}
             for record in stored.values():
                 self._start(self._make_runner(record))
 

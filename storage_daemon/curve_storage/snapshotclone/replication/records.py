@@ -225,7 +225,8 @@ def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Memb
 
     `listed` has a new member for each of the request's volumes.
     """
-    settings, standby = record.settings, request.standby
+    settings = record.settings
+    standby = request.standby
     role = ROLES.get(request.role, settings.desired_role)
     grants_force = request.force == settings.force_token
     record = record.with_settings(

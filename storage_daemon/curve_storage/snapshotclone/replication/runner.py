@@ -124,7 +124,9 @@ class Runner:
         self._shortage, self._short_at = message, self._clock.monotonic()
 
     def describe_site(self) -> decide.Site:
-        local, record, settings = self.local, self.local.record, self.local.record.settings
+        local = self.local
+        record = self.local.record
+        settings = self.local.record.settings
         tasks = local.context.table.tasks.values()
         being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
         volumes = [local.volumes[each.volume_id] for each in record.active.values() if each.volume_id in local.volumes]
@@ -200,7 +202,8 @@ class Runner:
         """Read the other site's state, and act until there is nothing to do."""
         await self._observe()
         try:
-            self.peer, self._read_error = await self._read_peer(), None
+            self.peer = await self._read_peer()
+            self._read_error = None
         except CurveError as error:
             self._read_error = error
         while not self.is_removed:
@@ -233,7 +236,8 @@ class Runner:
 
     def _choose_pause(self) -> float:
         site = self.describe_site()
-        own, is_changing = site.state, site.state.role != site.desired_role
+        own = site.state
+        is_changing = site.state.role != site.desired_role
         expects_answer = is_changing or not self.peer or decide.find_outgoing(own, self.peer)
         if expects_answer and self._since(self._acted_at) < _EAGER_SECONDS:
             return _EAGER_POLL_SECONDS
@@ -243,7 +247,8 @@ class Runner:
         return min(_PRIMARY_POLL_SECONDS, until_due if until_due > 0 else own.interval_seconds)
 
     async def _observe(self) -> None:
-        local, settings = self.local, self.local.record.settings
+        local = self.local
+        settings = self.local.record.settings
         if self._since(self._observed_at) >= (_OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5):
             await local.observe()
             if settings.role == "primary":
@@ -253,7 +258,8 @@ class Runner:
             self._observed_at = self._clock.monotonic()
         received = [each for each in local.points if each.author != settings.id]
         acknowledged = [each for each in local.points if self.peer and each in self.peer.points]
-        newest, last = max([*received, *acknowledged], default=None), local.record.last_point
+        newest = max([*received, *acknowledged], default=None)
+        last = local.record.last_point
         # A standby that has lost a volume of its last point would fail over to the one before.
         is_lost = last is not None and settings.role == "standby" and last.id not in local.points
         if newest and (last is None or newest > last.id or is_lost):
@@ -303,7 +309,8 @@ class Runner:
             case decide.Promote(point, term):
                 if not local.record.settings.is_forced:
                     # The other site may have called the move off since its state was last read.
-                    known, self.peer = self.peer, await self._read_peer()
+                    known = self.peer
+                    self.peer = await self._read_peer()
                     if self.peer != known:
                         return
                 await local.return_to(local.points[point])
@@ -317,7 +324,8 @@ class Runner:
                 # The other site may fall back to this point, if it loses a later one.
                 record = record.with_sent_point(point)
                 await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
-                self._taken_at, self._damage = -math.inf, None
+                self._taken_at = -math.inf
+                self._damage = None
                 log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
             case decide.Release():
                 await local.release(local.record.members)
@@ -378,7 +386,8 @@ class Runner:
             if is_forced and not self.local.points and not limit.expired():
                 limit.reschedule(asyncio.get_running_loop().time() + _FINISH_SECONDS)
 
-        is_forced, self._may_finish = self.local.record.settings.is_forced, False
+        is_forced = self.local.record.settings.is_forced
+        self._may_finish = False
         self.transfer = transfer = Transfer(self.local, self.bucket, self._transfer_state, note_progress)
         try:
             async with asyncio.timeout(_FINISH_SECONDS if is_forced else None) as limit:

@@ -16,8 +16,13 @@ _Phase = tuple[pb.Phase.ValueType, str]
 
 def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replication:
     """Return the status of a replication, from what its runner has last observed."""
-    local, record, peer, site = runner.local, runner.local.record, runner.peer, runner.describe_site()
-    own, last, settings = site.state, record.last_point, record.settings
+    local = runner.local
+    record = runner.local.record
+    peer = runner.peer
+    site = runner.describe_site()
+    own = site.state
+    last = record.last_point
+    settings = record.settings
     phase, message = _find_phase(runner, site)
     is_releasing = site.is_held and site.desired_role == "primary"
     status = pb.Replication(
@@ -38,8 +43,10 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     )
     if last:
         point = status.last_point
-        point.snapshot, point.taken_ms = local.snapshot_name(last.id), last.taken_ms
-        point.changed_bytes, point.uploaded_bytes = last.changed_bytes, last.uploaded_bytes
+        point.snapshot = local.snapshot_name(last.id)
+        point.taken_ms = last.taken_ms
+        point.changed_bytes = last.changed_bytes
+        point.uploaded_bytes = last.uploaded_bytes
     snapshots = local.points[last.id].snapshots if last and last.id in local.points else {}
     numbers = {each.volume_id: each.sn for each in snapshots.values()}
     complete = local.points[own.head].snapshots if own.head else {}
@@ -71,7 +78,8 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
 
 
 def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
-    own, peer = site.state, runner.peer
+    own = site.state
+    peer = runner.peer
     if site.is_deleting:
         return pb.PHASE_DELETING, ""
     if runner.problem:
@@ -88,7 +96,8 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
     if peer and peer.problem and peer.role != own.role:
         return pb.PHASE_FAILING, f"the other site reports: {peer.problem}"
     if (transfer := runner.transfer) and transfer.full_keys:
-        keys, done = ", ".join(sorted(transfer.full_keys)), format_size(transfer.done_bytes)
+        keys = ", ".join(sorted(transfer.full_keys))
+        done = format_size(transfer.done_bytes)
         return (
             pb.PHASE_SEEDING,
             f"the next point of all volumes waits for a full copy of {keys}; {done} are transferred",
@@ -111,7 +120,8 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
 
 
 def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
-    own, peer = site.state, runner.peer
+    own = site.state
+    peer = runner.peer
     if peer is None or site.is_forced:
         return None
     has_lost = peer.role == "primary" and peer.term >= own.term
@@ -129,7 +139,8 @@ def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
 
 
 def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
-    own, local = site.state, runner.local
+    own = site.state
+    local = runner.local
     if site.desired_role == "primary":
         if own.role == "primary":
             return (pb.PHASE_PROMOTING, "") if site.is_held else None

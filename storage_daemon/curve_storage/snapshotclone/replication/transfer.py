@@ -66,8 +66,11 @@ class Transfer:
         Only objects that the store lacks or that are damaged are uploaded. If the offer `was_repaired` before, further
         damage replaces the rest of that volume's objects, because a cause such as a retired key affects them all.
         """
-        local, damage, offer_id = self._local, order.damage, format.derive_id(order.point, order.base)
-        point, bases = local.points[order.point], local.points[order.base].snapshots if order.base else {}
+        local = self._local
+        damage = order.damage
+        offer_id = format.derive_id(order.point, order.base)
+        point = local.points[order.point]
+        bases = local.points[order.base].snapshots if order.base else {}
         if damage:
             self._bucket.forget_listing()
         stored = dict(await self._bucket.keep_only(offer_id))
@@ -75,7 +78,8 @@ class Transfer:
         async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
             if snapshot.encrypted:
                 check_keyring(local.context, snapshot.volume_path)
-            key, member = point.label.volumes[snapshot.volume_id][1], local.record.active.get(uid)
+            key = point.label.volumes[snapshot.volume_id][1]
+            member = local.record.active.get(uid)
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
@@ -140,7 +144,8 @@ class Transfer:
 
     async def receive(self, offer: Offer) -> None:
         """Apply a recovery point that the other site has uploaded to the standby volumes, and snapshot them."""
-        local, uids = self._local, [each.uid for each in offer.volumes]
+        local = self._local
+        uids = [each.uid for each in offer.volumes]
         base = local.points[offer.base] if offer.base else None
         if not uids or not all(each.is_full or (base and each.uid in base.snapshots) for each in offer.volumes):
             raise Corruption(

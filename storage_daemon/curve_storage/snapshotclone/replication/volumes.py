@@ -124,7 +124,8 @@ class LocalVolumes:
 
     async def observe(self) -> None:
         """Read the volumes and their snapshots from the MDS."""
-        volumes, groups = dict[int, Volume](), defaultdict[str, list[Snapshot]](list)
+        volumes = dict[int, Volume]()
+        groups = defaultdict[str, list[Snapshot]](list)
         diverged: list[Snapshot] = []
         for member in self.record.members:
             reference = VolumeRef(id=member.volume_id)
@@ -139,7 +140,8 @@ class LocalVolumes:
         points = [await self._read_point(group) for group in groups.values() if POINT_LABEL in group[0].labels]
         if await get_restore_time(self.context) != self._restored_ms:
             raise Unavailable("the cluster's metadata was restored, and the replication is being loaded again")
-        self.volumes, self.diverged = volumes, diverged
+        self.volumes = volumes
+        self.diverged = diverged
         self.points = {each.label.id: each for each in points if len(each.snapshots) == len(each.label.volumes)}
         self.incomplete = self._find_incomplete(points) if self.record.settings.role == "standby" else None
         self._snapshots = [each for group in groups.values() for each in group]
@@ -164,7 +166,8 @@ class LocalVolumes:
 
     async def synchronize(self) -> None:
         """Copy the replication's record to its volumes' labels, and drop the former members that need no tracking."""
-        members, with_snapshots = [], {each.volume_id for each in (*self._snapshots, *self.diverged)}
+        members = []
+        with_snapshots = {each.volume_id for each in (*self._snapshots, *self.diverged)}
         for member in self.record.members:
             if (volume := self.volumes.get(member.volume_id)) is None:
                 member = replace(member, has_left=True, is_retained=False)
@@ -387,9 +390,11 @@ class LocalVolumes:
 
     async def _list_changes(self, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:
         """Yield a volume's changes since a snapshot. The temporary snapshot is deleted first, so it takes no space."""
-        offset, labels = 0, {SITE_LABEL: self.record.settings.id}
+        offset = 0
+        labels = {SITE_LABEL: self.record.settings.id}
         while True:
-            name, found = f"replication-{self.name}-revert-{secrets.token_hex(4)}", list[ChunkChange]()
+            name = f"replication-{self.name}-revert-{secrets.token_hex(4)}"
+            found = list[ChunkChange]()
             present = await self._take(name, [member], labels, self.content(member))
             async with await self.open_snapshot(present) as reader, aclosing(reader.chunks(base_sn, offset)) as changes:
                 while len(found) < _REVERTED_CHUNKS and (change := await anext(changes, None)):

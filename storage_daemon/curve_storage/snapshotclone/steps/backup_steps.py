@@ -145,7 +145,8 @@ async def _read_parent(run: TaskRun, *, encrypted: bool) -> Index | None:
     """Return the readable backup of the same volume whose snapshot is closest to this one, if there is any."""
     if run.task.full:
         return None
-    repository, own = run.context.repository, run.task.source
+    repository = run.context.repository
+    own = run.task.source
     distances: dict[str, int] = {}
     for sibling in sorted(await repository.list_ids(format.series_of(own.id)) - {own.id}):
         with suppress(NotFound, *UNREADABLE):
@@ -167,7 +168,9 @@ async def _verify_sample(run: TaskRun, parent: Index, unusable: set[bytes]) -> s
         async with run.within_limits(parent.packs[pack]):
             return await run.context.repository.verify_pack(parent, pack)
 
-    packs, damaged, left = [pack for pack in parent.packs if pack not in unusable], set(), SAMPLE_BYTES
+    packs = [pack for pack in parent.packs if pack not in unusable]
+    damaged = set()
+    left = SAMPLE_BYTES
     for _ in range(min(len(packs), _MAX_SAMPLED_PACKS)):
         if left > 0:
             pack = packs.pop(secrets.randbits(32) % len(packs))

@@ -176,7 +176,8 @@ class TaskRun:
 
     async def advance(self, done_bytes: int, **changes: Any) -> None:
         """Add to the task's progress, and store it now and then."""
-        self.task, self.waiting = replace(self.task, done_bytes=self.task.done_bytes + done_bytes, **changes), None
+        self.task = replace(self.task, done_bytes=self.task.done_bytes + done_bytes, **changes)
+        self.waiting = None
         if self.context.clock.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS:
             await self.save()
 
@@ -193,7 +194,8 @@ class TaskRun:
         A backup that holds up others raises the error after FAILING_TURN_SECONDS, and continues from its checkpoint.
         """
         clock = self.context.clock
-        backoff, turn_ends = Backoff(0.2, 30.0), clock.monotonic() + FAILING_TURN_SECONDS
+        backoff = Backoff(0.2, 30.0)
+        turn_ends = clock.monotonic() + FAILING_TURN_SECONDS
         while True:
             try:
                 result = await request(*arguments)
@@ -242,7 +244,8 @@ class TaskRun:
         `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done,
         except for the `later_bytes` that further calls will transfer.
         """
-        indexes, width = sorted(remaining), self.context.config.parallel_chunks
+        indexes = sorted(remaining)
+        width = self.context.config.parallel_chunks
         done = total_bytes - later_bytes - sum(remaining.values())
 
         async def move_limited(index: int) -> None:

@@ -57,7 +57,8 @@ class DirectoryReader:
 
     async def check(self) -> SnapshotTree:
         """Check all metadata against the totals in the index, and return the description of the tree."""
-        totals, declared = TreeTotals(), self._declared
+        totals = TreeTotals()
+        declared = self._declared
         async for items in self._read_items():
             try:
                 for item in items:
@@ -111,10 +112,12 @@ class DirectoryReader:
 
     async def _take(self, extent: Extent) -> bytes:
         """Return the data of the next extent."""
-        data, lost = bytearray(), dict[str, tuple[int, int]]()
+        data = bytearray()
+        lost = dict[str, tuple[int, int]]()
         while len(data) < extent.length:
             if self._taken == self._span[0]:
-                self._span, self._taken = await anext(self._data), 0
+                self._span = await anext(self._data)
+                self._taken = 0
             size, content = self._span
             length = min(size - self._taken, extent.length - len(data))
             if not isinstance(content, Corruption):
@@ -133,7 +136,8 @@ class DirectoryReader:
 
     def _path_of(self, extent: Extent) -> str:
         """Return the path of an extent's file, whose inode precedes it directly."""
-        names, inode = [], self._file
+        names = []
+        inode = self._file
         while inode is not None and inode.index:
             names.append(inode.name.decode(errors="replace"))
             inode = self._directories.get(inode.parent)

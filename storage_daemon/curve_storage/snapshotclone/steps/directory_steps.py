@@ -140,7 +140,8 @@ async def upload(run: TaskRun) -> None:
 
 async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Add the pages of the task's directory in its snapshot."""
-    source, name = run.task.source, run.temporary_snapshot_name
+    source = run.task.source
+    name = run.temporary_snapshot_name
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
             raise NotFound(
@@ -148,7 +149,9 @@ async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
                 where=source.filesystem,
                 todo="Back it up again",
             )
-        tree, reader, packer = _find_tree(snapshot, source.volume_path), _PieceReader(session), Packer()
+        tree = _find_tree(snapshot, source.volume_path)
+        reader = _PieceReader(session)
+        packer = Packer()
         await run.save(done_bytes=0, total_bytes=tree.usage.bytes)
         async for items in catalog.read_pages(session.metadata, snapshot, tree):
             # One slice can become hundreds of pieces.
@@ -278,7 +281,8 @@ async def check_target(context: TermContext, task: Task) -> None:
 async def fill(run: TaskRun) -> None:
     """Build the target directory from the backup. It gets its name only when it is complete."""
     task = run.task
-    target, origin = _target_of(task.target), restore.origin_of("backup", task.source.id)
+    target = _target_of(task.target)
+    origin = restore.origin_of("backup", task.source.id)
     async with _open_session(run.context, task.target.path) as session:
         if not await restore.is_restored(session, target, origin):
             async with await _open_backup(run) as reader:

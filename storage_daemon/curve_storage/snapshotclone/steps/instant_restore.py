@@ -68,7 +68,8 @@ log = logs.get("snapshotclone")
 
 async def create(run: TaskRun) -> None:
     """Create the volume of an instant restore at its final path, unless the backup is known to be damaged."""
-    task, target = run.task, run.task.target
+    task = run.task
+    target = run.task.target
     reader = await BackupReader.open(run.context.repository, task.source.id)
     if not task.partial:
         await reader.check_known_damage()
@@ -99,9 +100,13 @@ async def fill(run: TaskRun) -> None:
 
     Returns when the MDS has recorded that the restore is complete.
     """
-    restorer, tasks = Restorer(run), TaskSet()
-    run.fetch, copying = restorer.fetch, None
-    clock, reported, repeat_at = run.context.clock, None, 0.0
+    restorer = Restorer(run)
+    tasks = TaskSet()
+    run.fetch = restorer.fetch
+    copying = None
+    clock = run.context.clock
+    reported = None
+    repeat_at = 0.0
     try:
         while True:
             is_copied = copying is not None and copying.done() and copying.result() is None
@@ -176,7 +181,8 @@ class Restorer:
         Raises:
             Corruption: Part of the range is lost.
         """
-        context, now = self._context, self._context.clock.monotonic()
+        context = self._context
+        now = self._context.clock.monotonic()
         numbers = range(offset // PIECE_BYTES, -(-(offset + length) // PIECE_BYTES))
         needed = [each for each in numbers if now - self._fetched_at.get(each, float("-inf")) > _FRESH_SECONDS]
         if not needed:
@@ -228,7 +234,8 @@ class Restorer:
 
     async def copy_all(self, segments: int) -> None:
         """Copy from the backup until no unrestored block is left in the segments whose bits are set in `segments`."""
-        run, backoff = self._run, Backoff(0.2, 30.0)
+        run = self._run
+        backoff = Backoff(0.2, 30.0)
         indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
         while True:
             try:
@@ -248,12 +255,15 @@ class Restorer:
 
     async def _copy_pass(self, segments: Sequence[int]) -> bool:
         """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
-        has_copied, loss, clock = False, None, self._context.clock
+        has_copied = False
+        loss = None
+        clock = self._context.clock
         for segment in segments:
             self._fetched_at.clear()
             if not any(masks := await self._writer.list_unrestored(segment)):
                 continue
-            has_copied, batches = True, self._plan(segment, masks, (await self._open())[1])
+            has_copied = True
+            batches = self._plan(segment, masks, (await self._open())[1])
             while True:
                 started = clock.monotonic()
                 turn = list(itertools.islice(batches, self._context.config.parallel_chunks if self._is_quiet() else 1))
@@ -287,7 +297,8 @@ class Restorer:
 
     async def _advance_to(self, offset: int) -> None:
         """Count the backup's data before `offset` as done."""
-        run, pages = self._run, (await self._open())[1]
+        run = self._run
+        pages = (await self._open())[1]
         if pages and not run.task.total_bytes:
             await run.save(total_bytes=sum(page.size for page in pages.values()))
         key, part = divmod(offset, VOLUME_PAGE_BYTES)
@@ -301,7 +312,8 @@ class Restorer:
 
     async def _open(self) -> tuple[BackupReader | Corruption, dict[int, Page]]:
         """Return the backup and its pages by key, or the error if the loss of the whole backup has been accepted."""
-        context, task = self._context, self._run.task
+        context = self._context
+        task = self._run.task
         async with self._opening:
             if self._opened is None:
                 try:
@@ -362,7 +374,9 @@ class Restorer:
         for run in _runs([number for number in numbers if number not in losses]):
             parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
             data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""
-            offset, length, ranges = run.start * PIECE_BYTES, len(run) * PIECE_BYTES, list(nonzero_ranges(data))
+            offset = run.start * PIECE_BYTES
+            length = len(run) * PIECE_BYTES
+            ranges = list(nonzero_ranges(data))
             await gather_or_cancel(
                 self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges
             )

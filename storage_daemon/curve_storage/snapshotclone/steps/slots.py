@@ -44,7 +44,8 @@ class Slots:
         def step_aside() -> bool:
             nonlocal lane
             if lane is self._normal and self._spare:
-                self._spare, lane = self._spare - 1, None
+                self._spare = self._spare - 1
+                lane = None
                 self._normal.release()
             return lane is not self._normal
 
@@ -101,7 +102,9 @@ class TransferSlots:
     @asynccontextmanager
     async def hold(self, state: TransferState, get_delay: Callable[[], float]) -> AsyncIterator[None]:
         """Hold a slot for one transfer, which begins after the seconds that `get_delay` returns for the rate limit."""
-        loop, key, is_late = asyncio.get_running_loop(), object(), False
+        loop = asyncio.get_running_loop()
+        key = object()
+        is_late = False
         timer: asyncio.TimerHandle
 
         def mark_late() -> None:

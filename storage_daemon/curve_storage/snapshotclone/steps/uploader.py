@@ -83,9 +83,11 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
     The collector deletes only whole packs, so without this a volume could keep many times its size. A backup uploads
     no more for this purpose than its new data plus _REWRITTEN_SHARE of its size.
     """
-    used, header = index.used_bytes(), index.header
+    used = index.used_bytes()
+    header = index.header
     sparse = [pack for pack, size in used.items() if size < _MIN_USED_SHARE * index.packs[pack]]
-    retired, budget = set(), header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
+    retired = set()
+    budget = header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
     if sum(index.packs[pack] - used[pack] for pack in sparse) > _TOLERATED_WASTE * used.total():
         for pack in sorted(sparse, key=lambda pack: used[pack] / index.packs[pack]):
             if used[pack] <= budget:
@@ -116,9 +118,11 @@ class Uploader:
         stores_checkpoints: bool = True,
     ) -> None:
         self._stores_checkpoints = stores_checkpoints
-        self._run, self._repository = run, run.context.repository
+        self._run = run
+        self._repository = run.context.repository
         self._series = format.series_of(run.task.id)
-        self._unusable, self._take_turn = unusable, take_turn
+        self._unusable = unusable
+        self._take_turn = take_turn
         self._attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
         keys = parent.keys | checkpoint.keys | {self._attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
@@ -180,7 +184,8 @@ class Uploader:
                 return await self._repository.read_page(self._index, page)
             return []
 
-        loaded, known = {}, _Known({}, {})
+        loaded = {}
+        known = _Known({}, {})
         for page in pages:
             if (pieces := self._loaded.get(page.listing.digest)) is None:
                 pieces = await self._run.with_retries(read, page)
@@ -192,7 +197,8 @@ class Uploader:
 
     async def _build(self, source: SourcePage[Any], read: Read, known: _Known) -> Page:
         """Return the stored form of a changed page, reading only the pieces for which `known` has no hint."""
-        wanted, pieces = source.list_pieces(), dict[int, Piece]()
+        wanted = source.list_pieces()
+        pieces = dict[int, Piece]()
         changed: list[int] = []
         for position, each in enumerate(wanted):
             old = known.by_lookup.get(format.lookup_of(each.identity))
@@ -254,7 +260,8 @@ class Uploader:
 
     def _add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
         """Add a piece to a data pack, or each of its two copies to another list pack."""
-        kind, blobs = format.DATA_PACK if copies == 1 else format.LIST_PACK, []
+        kind = format.DATA_PACK if copies == 1 else format.LIST_PACK
+        blobs = []
         for copy in range(copies):
             if (builder := self._open.get((kind, copy))) is None:
                 pack = kind + self._attempt + next(self._numbers).to_bytes(4, "big")

@@ -61,7 +61,9 @@ async def _check_not_rolled_back(run: TaskRun) -> None:
 
 async def create(run: TaskRun) -> None:
     """Create an empty volume at a temporary path for a restore or copy to fill, and the target's parent directory."""
-    task, target, namespace = run.task, run.task.target, run.context.mds.namespace
+    task = run.task
+    target = run.task.target
+    namespace = run.context.mds.namespace
     if parent := target.path.rpartition("/")[0]:
         await namespace.CreateDirectory(
             mds_pb2.CreateDirectoryRequest(path=parent, owner=target.owner, create_parents=True)
@@ -195,7 +197,9 @@ async def _fence_and_release(run: TaskRun) -> None:
 
 async def publish(run: TaskRun) -> None:
     """Fence the writers of the staged volume, give it its labels and limits, and move it to the target path."""
-    target, staged, namespace = run.task.target, _staged(run.task), run.context.mds.namespace
+    target = run.task.target
+    staged = _staged(run.task)
+    namespace = run.context.mds.namespace
     by_id = mds_pb2.VolumeRef(id=run.task.volume_id)
     volume = await run.context.get_volume(by_id)
     if staged.path in (volume.path, volume.original_path):

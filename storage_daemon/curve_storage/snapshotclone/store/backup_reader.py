@@ -88,7 +88,9 @@ class BackupReader:
 
     async def _open_others(self) -> list[BackupReader]:
         if self._others is None:
-            own, times, others = self.index.header.id, {}, []
+            own = self.index.header.id
+            times = {}
+            others = []
             for backup_id in await self._repository.list_ids(format.series_of(own)) - {own}:
                 with suppress(NotFound, *UNREADABLE):
                     times[backup_id] = (await self._repository.read_header(backup_id)).created_ms

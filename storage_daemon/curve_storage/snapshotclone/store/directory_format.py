@@ -127,7 +127,8 @@ class _PageGrouper:
 
     def finish(self) -> Iterator[SourcePage[Origin]]:
         if pieces := self._pieces:
-            self._pieces, self._weight = [], 0
+            self._pieces = []
+            self._weight = 0
             identity = hashlib.sha256(b"".join(piece.identity for piece in pieces)).digest()
             size = sum(piece.size for piece in pieces) if self._content is Content.FILE_DATA else 0
             yield SourcePage(self._content, self._key, identity, size, lambda: pieces)
@@ -141,9 +142,11 @@ class _RelativeIndexes:
 
     def encode(self, item: BackupItem) -> bytes:
         fields = [_TAGS[type(item)], *msgspec.structs.astuple(item)]
-        fields[1], self._index = item.index - self._index, item.index
+        fields[1] = item.index - self._index
+        self._index = item.index
         if isinstance(item, TreeInode | TreeLink):
-            fields[2], self._parent = item.parent - self._parent, item.parent
+            fields[2] = item.parent - self._parent
+            self._parent = item.parent
         return _encode(fields)
 
     def decode(self, fields: list[Any]) -> BackupItem:
@@ -197,7 +200,8 @@ class Packer:
         yield from self._metadata_pages.finish()
 
     def _end_chunk(self) -> Iterator[SourcePage[Origin]]:
-        slices, self._slices = self._slices, []
+        slices = self._slices
+        self._slices = []
         identities = {id(item): hashlib.sha256(_encode([item.ino, item.file_slice])).digest() for item in slices}
         for extent in _split(visible_parts(slices), OBJECT_SIZE):
             start = extent[0].start
@@ -207,7 +211,8 @@ class Packer:
                 yield from self._add_run(run, identity)
 
     def _add_run(self, run: list[Part], identity: bytes) -> Iterator[SourcePage[Origin]]:
-        length, key = run[-1].end - run[0].start, _hash(_RANGE.pack(run[0].item.ino, run[0].start))
+        length = run[-1].end - run[0].start
+        key = _hash(_RANGE.pack(run[0].item.ino, run[0].start))
         if length == PIECE_BYTES or self._data_bytes + length > MAX_PIECE_BYTES:
             yield from self._end_data_piece()
         if not self._parts:
@@ -237,7 +242,8 @@ class Packer:
     def _end_metadata_piece(self) -> Iterator[SourcePage[Origin]]:
         if self._items:
             data = _encode(list(map(msgspec.Raw, self._items)))
-            self._items, self._item_bytes = [], 0
+            self._items = []
+            self._item_bytes = 0
             piece = SourcePiece[Origin](0, len(data), hashlib.sha256(data).digest(), data)
             yield from self._metadata_pages.add(piece, _hash(piece.identity), len(data))
 
@@ -364,7 +370,8 @@ class PageBuilder:
     def _admit_inline(self, extent: Extent) -> bool:
         """Decide whether to store an extent inline. No file gets more than INLINE_LIMIT bytes on the metaservers."""
         if extent.index > self._inline_index:
-            self._inline_index, self._inline_bytes = extent.index, 0
+            self._inline_index = extent.index
+            self._inline_bytes = 0
         if max(extent.offset, self._inline_bytes) + extent.length > INLINE_LIMIT:
             return False
         self._inline_bytes += extent.length

@@ -214,7 +214,8 @@ def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]
     for piece in pieces:
         if batch and size + piece.size > limit:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(piece)
         size += piece.size
     if batch:
@@ -385,7 +386,8 @@ def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
     records += index.pages
     starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
     header = replace(_printable(index.header), key="")
-    sections, purpose = [], _purpose(role, header.id)
+    sections = []
+    purpose = _purpose(role, header.id)
     for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
         envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
         sections += [_LENGTH.pack(len(envelope)), envelope]
@@ -409,7 +411,8 @@ def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "ind
 
 def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> Index:
     """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
-    index, left = Index(decode_header(data, backup_id, sealer, role)), MAX_INDEX_BYTES
+    index = Index(decode_header(data, backup_id, sealer, role))
+    left = MAX_INDEX_BYTES
     sections = _sections(data, _purpose(role, backup_id), sealer)
     next(sections)
     for body, key in sections:

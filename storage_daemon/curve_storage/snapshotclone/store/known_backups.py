@@ -122,5 +122,9 @@ class KnownBackups:
                     self._by_name[header.name] = others
 
     def invalidate_all(self) -> None:
-        self._unread, self.headers, self.refusals, self._by_name = self.select(), {}, {}, {}
-        self._by_age, self._refused = {}, {}
+        self._unread = self.select()
+        self.headers = {}
+        self.refusals = {}
+        self._by_name = {}
+        self._by_age = {}
+        self._refused = {}

@@ -143,7 +143,9 @@ class Repository:
 
     def expire_listing(self) -> None:
         """Make `list_ids` ask the store again, because another instance may have changed it."""
-        self._listing, self._listing_due, self._listing_expires = None, 0.0, 0.0
+        self._listing = None
+        self._listing_due = 0.0
+        self._listing_expires = 0.0
 
     async def _list_indexes(self) -> None:
         self._deleted_during_listing = deleted = set[str]()
@@ -156,8 +158,10 @@ class Repository:
             if backup_id not in deleted:
                 self.known.add(backup_id)
         # In a busy store, the next listing ends before this one expires, so nobody waits for it.
-        now, seconds = asyncio.get_running_loop().time(), len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
-        self._listing_due, self._listing_expires = now + seconds, now + 2 * seconds
+        now = asyncio.get_running_loop().time()
+        seconds = len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
+        self._listing_due = now + seconds
+        self._listing_expires = now + 2 * seconds
         self._has_large_listing = seconds > 0
 
     async def has_index(self, backup_id: str) -> bool:
@@ -280,8 +284,10 @@ class Repository:
         return [results[number] for number in range(len(wanted))]
 
     async def _read_run(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
-        pack, start = wanted[0][1].pack, wanted[0][1].offset
-        name, end = _pack_path(index, pack), max(blob.offset + blob.length for _, blob in wanted)
+        pack = wanted[0][1].pack
+        start = wanted[0][1].offset
+        name = _pack_path(index, pack)
+        end = max(blob.offset + blob.length for _, blob in wanted)
         try:
             stored = await self._get_pack(name, start, end - start)
         except Corruption as error:
@@ -319,7 +325,8 @@ class Repository:
 
     async def verify_pack(self, index: Index, pack: bytes) -> bool:
         """Read a whole pack and return whether it is intact. If it is not, later backups do not use it."""
-        name, length = _pack_path(index, pack), index.packs[pack]
+        name = _pack_path(index, pack)
+        length = index.packs[pack]
         for _ in range(2):
             try:
                 data = (await self._get_pack(name, 0, length + 1)).tobytes()
@@ -391,7 +398,8 @@ class Repository:
 
     async def write_sealed(self, series: str, name: str, message: bytes) -> None:
         """Store a message among a volume's backup objects, compressed and sealed to be valid only at this name."""
-        path, sealer = _path(series, name), self.sealer
+        path = _path(series, name)
+        sealer = self.sealer
         await self._put(path, await asyncio.to_thread(lambda: sealer.seal(format.compress(message), path.encode())))
 
     async def read_sealed(self, series: str, name: str, limit: int) -> bytes:
@@ -400,7 +408,8 @@ class Repository:
         It must have been stored by `write_sealed`. Raises NotFound or one of UNREADABLE.
         """
         with self._naming(path := _path(series, name)):
-            data, sealer = await self._get(path, 0, limit), self.sealer
+            data = await self._get(path, 0, limit)
+            sealer = self.sealer
             return await asyncio.to_thread(lambda: format.decompress(sealer.unseal(data, path.encode())[0], limit))
 
     # ---- The store
@@ -417,7 +426,8 @@ class Repository:
             Unavailable: The store does not answer, or does not list or return what it has accepted.
         """
         await self.check_listing()
-        name, content = f"probe/{self._probe_name}", secrets.token_bytes(32)
+        name = f"probe/{self._probe_name}"
+        content = secrets.token_bytes(32)
         try:
             await self._put(name, content)
         except CurveError as error:
@@ -504,7 +514,8 @@ def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:
     """Yield the positions of the blobs that one request can read, in the order of their offsets."""
     run: list[int] = []
     for position in sorted(range(len(blobs)), key=lambda each: (blobs[each].pack, blobs[each].offset)):
-        blob, last = blobs[position], blobs[run[-1] if run else position]
+        blob = blobs[position]
+        last = blobs[run[-1] if run else position]
         if blob.pack != last.pack or blob.offset > last.offset + last.length + _MAX_GAP_BYTES:
             yield run
             run = []
@@ -516,7 +527,8 @@ def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:
 async def list_directory(store: DirectoryListingStore, directory: str, timeout: float) -> dict[str, int]:
     """Return the sizes of the objects in a directory, by their names within it. `timeout` is for each page."""
     found: dict[str, int] = {}
-    after, prefix = "", f"{directory}/"
+    after = ""
+    prefix = f"{directory}/"
     while page := await within(timeout, store.listing(after, directory=directory), store.where):
         if (last := max(name for name, _ in page)) <= after:
             raise Unavailable(

@@ -77,7 +77,9 @@ class Catalog:
             return (may_have_name or name in ("", header.name)) and wanted(header)
 
         # A task that finishes during the listing must not be missed both there and among the tasks.
-        before, repository, limit = self._list_changing(), self._context.repository, limit or BACKUPS_PER_PAGE
+        before = self._list_changing()
+        repository = self._context.repository
+        limit = limit or BACKUPS_PER_PAGE
 
         async def read() -> Stored:
             ids = await repository.list_ids(series, name) - self._list_changing()
@@ -110,7 +112,8 @@ class Catalog:
         Those kinds are running, failed, unreadable, unverified, and verified as intact. Once the descriptions are
         cached, the cost depends on the number of series, tasks and damaged backups, and not of healthy backups.
         """
-        before, repository = self._list_changing(), self._context.repository
+        before = self._list_changing()
+        repository = self._context.repository
         known = repository.known
 
         verified = await self._context.verifications.read()
@@ -122,11 +125,14 @@ class Catalog:
 
         def consider(key: str, source: Task | BackupHeader | CurveError) -> None:
             if isinstance(source, Task):
-                state, taken = _backup_state(source), source.source.created_ms
+                state = _backup_state(source)
+                taken = source.source.created_ms
             elif isinstance(source, BackupHeader):
-                state, taken = pb.STATE_DONE, source.created_ms
+                state = pb.STATE_DONE
+                taken = source.created_ms
             else:
-                state, taken = pb.STATE_UNSPECIFIED, 0
+                state = pb.STATE_UNSPECIFIED
+                taken = 0
             # Backups share data, so one lost object can damage many. None of them may hide another.
             is_damaged = key in verified and verified[key].is_damaged
             kind = (key,) if is_damaged else (format.series_of(key), state, key in verified)
@@ -213,7 +219,8 @@ class Catalog:
 
     async def _read_stored(self, ids: list[str], wanted: Filter, limit: int = sys.maxsize) -> Stored:
         """Return the descriptions of up to about `limit` wanted backups, reading them in the order of their IDs."""
-        repository, known = self._context.repository, self._context.repository.known
+        repository = self._context.repository
+        known = self._context.repository.known
         heapq.heapify(ids)
         found: Stored = {}
 
@@ -246,7 +253,8 @@ def _abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestB
     latest = pb.LatestBackup(backup=pb.Backup(**{name: getattr(backup, name) for name in kept}))
     latest.series = format.series_of(backup.id)
     if verification:
-        latest.verified_ms, latest.damaged = verification.time_ms, verification.is_damaged
+        latest.verified_ms = verification.time_ms
+        latest.damaged = verification.is_damaged
     return latest
 
 

@@ -58,7 +58,8 @@ class Manager:
         """Return the location of the store and the state of the metadata backups."""
         if (store := self.context.config.store) is None or self._metadata is None:
             return pb.BackupStatus()
-        newest, error = self._metadata.newest, self._metadata.error
+        newest = self._metadata.newest
+        error = self._metadata.error
         return pb.BackupStatus(
             store=store.location,
             metadata_ms=newest.created_ms if newest else 0,
@@ -73,7 +74,8 @@ class Manager:
 
     async def list_keys(self) -> pb.ListKeysReply:
         """Count the backups of all clusters in the store by the key that they need."""
-        sealer, listed = self.context.repository.sealer, await self.catalog.list_backups()
+        sealer = self.context.repository.sealer
+        listed = await self.catalog.list_backups()
         backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
         manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
         readable = [each for each in manifests if not isinstance(each, CurveError)]
@@ -208,7 +210,8 @@ class Manager:
             running = {task.id for task in self.runner.list_tasks() if not task.ended}
             for volume in (await self.context.mds.restores.List(mds_pb2.Empty())).entries:
                 if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
-                    source, target = BackupHeader(id=volume.restore.backup), TargetVolume(path=volume.path)
+                    source = BackupHeader(id=volume.restore.backup)
+                    target = TargetVolume(path=volume.path)
                     task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
                     task = self.context.table.tasks.get(task_id, task)
                     await self.runner.submit(replace(task, step="fill", volume_id=volume.id, error=None))
@@ -354,7 +357,8 @@ class Manager:
 
 def _request_of(task: Task) -> tuple[object, ...]:
     """Return what must be equal for a request to count as a repetition."""
-    source, target = task.source, task.target
+    source = task.source
+    target = task.target
     sn = 0 if task.temporary_snapshot else source.sn
     settings = target.size, target.max_files, target.pool, target.owner, task.encrypts_target
     return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant

@@ -144,7 +144,8 @@ class TaskRunner(ScrapeCollector):
 
     async def submit(self, task: Task) -> Task:
         """Store a new task and start it. Raise Overloaded if there is no room for its record."""
-        count, limit = len(self._table.tasks), MAX_TASKS * (2 if task.kind == "restore" else 1)
+        count = len(self._table.tasks)
+        limit = MAX_TASKS * (2 if task.kind == "restore" else 1)
         if count >= MAX_TASKS and not await self._make_room() and count >= limit:
             raise Overloaded(
                 f"the snapshotclone service has too many tasks ({count})", todo="Retry when some have ended"
@@ -226,7 +227,8 @@ class TaskRunner(ScrapeCollector):
 
     async def _run_step(self, run: TaskRun) -> None:
         """Run the current step and record the next one. Raise CurveError if the step must be retried."""
-        steps, step = _steps_of(run.task), run.task.step
+        steps = _steps_of(run.task)
+        step = run.task.step
         try:
             await steps[step](run)
         except Exception as raised:

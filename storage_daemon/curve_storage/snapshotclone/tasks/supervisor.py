@@ -67,7 +67,10 @@ class Stall:
         Unless the task has had an error, waiting behind tasks that progress does not count.
         """
         if task.step != self.step or task.done_bytes > self.furthest:
-            self.step, self.furthest, self.seconds, self.has_failed = task.step, task.done_bytes, 0.0, False
+            self.step = task.step
+            self.furthest = task.done_bytes
+            self.seconds = 0.0
+            self.has_failed = False
             return
         self.has_failed |= is_waiting
         # The snapshot of a large directory takes long and reports no progress.
@@ -99,11 +102,13 @@ async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict
     disks = [each for each in listed if _used_fraction(each) > _WATCHED_DISK]
     if not disks:
         return {}
-    placement, bitmaps = await context.mds.topology.GetPlacement(mds_pb2.Empty()), defaultdict[int, int](int)
+    placement = await context.mds.topology.GetPlacement(mds_pb2.Empty())
+    bitmaps = defaultdict[int, int](int)
     async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
         for member in replica_set.members:
             bitmaps[member] |= 1 << position
-    at_risk, found = set(placement.volumes_at_risk), {}
+    at_risk = set(placement.volumes_at_risk)
+    found = {}
     disks.sort(key=_used_fraction, reverse=True)
     async for volume in cooperatively(volumes):
         used = int.from_bytes(placement.volumes.get(volume, b""), "little")
@@ -148,7 +153,8 @@ class Supervisor:
 
     async def check_deadlines(self) -> None:
         """Update how long each running task has been without progress, and stop those that exceed their deadline."""
-        completed, self._completed = self._completed, self._context.transfers.completed
+        completed = self._completed
+        self._completed = self._context.transfers.completed
         self._stalls = {run: self._stalls.get(run) or Stall() for run in self._runner.list_runs()}
         others_move = completed != self._completed
         for run, stall in self._stalls.items():

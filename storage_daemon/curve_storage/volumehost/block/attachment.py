@@ -116,7 +116,8 @@ class Attachment(SupervisedProcess):
 
     async def check_filesystem(self, table: Sequence[Mount]) -> None:
         """Find out whether the file system on the device has become read-only or has shut down."""
-        state, before = self.state, self._filesystem.problem
+        state = self.state
+        before = self._filesystem.problem
         device = loop.LoopDevice(state.loop_number, str(self.file), state.loop_sequence)
         if state.loop_number < 0 or self.lock.locked() or self.is_removing or loop.has_ended(device):
             return
@@ -314,7 +315,8 @@ class Attachment(SupervisedProcess):
         super()._observe(report)
         self.path = self.where = str(report.get("path") or self.path)
         self.claim = report.get("claim") or self.claim
-        size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
+        size = int(report.get("size") or self.state.size)
+        fenced = bool(report.get("fenced"))
         if fenced and not self.state.fenced:
             _log.error(
                 "volume is fenced because it was attached to another node; all I/O on this node fails",
@@ -342,7 +344,8 @@ class Attachment(SupervisedProcess):
             )
         # The lock is not held while waiting for the cluster, so that the volume can still be detached by force.
         async with self.lock:
-            process, device = self.process, await self.loop_device()
+            process = self.process
+            device = await self.loop_device()
         if process is None:
             raise Unavailable(f"cannot acquire the volume: {self.condition()[1]}", where=self.path, todo="Try again")
         await ownership.acquire(process, device)
@@ -423,7 +426,8 @@ class Attachment(SupervisedProcess):
 
         It can be repeated after a failure.
         """
-        context, volume_id = self._context, self.volume_id
+        context = self._context
+        volume_id = self.volume_id
         self.is_removing = True
         await self.stop_supervising()
         if self.state.phase is Phase.ATTACHED:

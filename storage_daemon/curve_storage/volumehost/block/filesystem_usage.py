@@ -40,7 +40,8 @@ class UsageWatcher:
         Call this at every check of the volume.
         """
         if mount is None:
-            self.usage, self._checks = None, 0
+            self.usage = None
+            self._checks = 0
         elif self._thread is None or not self._thread.is_alive():
             if self._checks % _CHECKS_PER_MEASUREMENT == 0:
                 self._thread = threading.Thread(target=self._measure, args=(mount,), name="statfs", daemon=True)

@@ -46,9 +46,11 @@ class RetainedCacheCollector:
         self._sizes = {
             cache: self._sizes.get(cache) or sum(size for _, size, _ in _list_cached_files(cache)) for _, cache in found
         }
-        disk, share = os.statvfs(self._directory), self._config.free + _EXTRA_FREE_FRACTION
+        disk = os.statvfs(self._directory)
+        share = self._config.free + _EXTRA_FREE_FRACTION
         short = int((disk.f_blocks * share - disk.f_bavail) * disk.f_frsize)
-        size, files = max(short, sum(self._sizes.values()) - self._config.size), disk.f_files * share - disk.f_favail
+        size = max(short, sum(self._sizes.values()) - self._config.size)
+        files = disk.f_files * share - disk.f_favail
         for time, cache in found:
             expired = abs(wall - time) > self._config.keep
             if not (expired or size > 0 or files > 0):
@@ -59,7 +61,8 @@ class RetainedCacheCollector:
                     break
                 (cache / (name + CHECKSUM_SUFFIX)).unlink(missing_ok=True)
                 (cache / name).unlink(missing_ok=True)
-                size, files = size - used, files - 2
+                size = size - used
+                files = files - 2
             else:
                 with suppress(OSError):
                     for name in os.listdir(cache):

@@ -157,7 +157,8 @@ class FileMount(SupervisedProcess):
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
-        state, cache = self.state, self._config.file_cache
+        state = self.state
+        cache = self._config.file_cache
         arguments = [
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._directory}", f"--generation={state.generation}", f"--caches={self._config.caches}",

@@ -247,7 +247,8 @@ class DataProcess:
         while self.alive:
             try:
                 self.report = await self.call("ping", timeout=hang_timeout)
-                hang_timer, allowed = HangTimer(self.pid, self._clock), hang_timeout
+                hang_timer = HangTimer(self.pid, self._clock)
+                allowed = hang_timeout
                 observe(self.report)
                 await _rotate_log(self.control.parent / "process.log")
             except CurveError as error:

@@ -143,7 +143,8 @@ class SupervisedProcess(ABC):
 
     def condition(self) -> tuple[Health, str]:
         """Return the health and an explanation for users, which is empty if it is healthy."""
-        report, process = self.report, self.process
+        report = self.report
+        process = self.process
         if self._failure is not None:
             return Health.FAILED, self._failure
         if self.is_removing and not self.lock.locked():
@@ -294,7 +295,8 @@ class SupervisedProcess(ABC):
     async def _supervision_loop(self) -> None:
         """Monitor the data process, and replace it whenever it exits while one is still needed."""
         clock = self._clock
-        backoff, started_at = Backoff(0.1, 5.0), clock.monotonic()
+        backoff = Backoff(0.1, 5.0)
+        started_at = clock.monotonic()
         while self._needs_process():
             process = self.process
             if process is not None and process.alive:

@@ -117,7 +117,8 @@ class WarmSpare:
 
         It receives the log file and the FUSE descriptor. Returns None if no spare is available.
         """
-        child, connection = self._child, self._socket
+        child = self._child
+        connection = self._socket
         self._child = self._socket = None
         if self._refill is None and not self._closed:
             self._refill = asyncio.get_running_loop().call_later(_REFILL_DELAY, self.start)

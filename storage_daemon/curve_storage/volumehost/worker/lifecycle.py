@@ -156,7 +156,8 @@ class Worker(ABC):
     async def _terminate(self) -> None:
         """Keep serving while applications finish their writes and file systems are unmounted, and then stop."""
         _log.info(f"received SIGTERM; serving {self._what} until it is unused or stalled")
-        timer, statistics = shutdown.ShutdownTimer(self._clock.monotonic()), None
+        timer = shutdown.ShutdownTimer(self._clock.monotonic())
+        statistics = None
         try:
             while self._stage is WorkerStage.SERVING:
                 report = self._report()
@@ -189,7 +190,8 @@ class Worker(ABC):
         )
         self._stage = WorkerStage.STANDBY
         # The `state` module describes the directory layout.
-        left, host = _ORPHAN_TIMEOUT, self._arguments.control.parents[2] / "host.sock"
+        left = _ORPHAN_TIMEOUT
+        host = self._arguments.control.parents[2] / "host.sock"
         while left > 0 and _is_connection_alive(self._arguments.descriptor):
             await asyncio.sleep(_RETRY_INTERVAL)
             left = left - _RETRY_INTERVAL if _is_listening(host) else _ORPHAN_TIMEOUT
@@ -326,7 +328,8 @@ class Worker(ABC):
         - go: leave standby and start serving.
         - descriptor: return a copy of the FUSE descriptor.
         """
-        operation, session = message.get("op"), self._session
+        operation = message.get("op")
+        session = self._session
         if operation == "ping":
             return self._report(), []
         if operation == "wait_ready":
@@ -354,7 +357,8 @@ class Worker(ABC):
                 raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")
             if self._finished.is_set():
                 raise FailedPrecondition("cannot start serving: the data process is exiting")
-            self._stage, self._awaits_go = WorkerStage.OPENING, False
+            self._stage = WorkerStage.OPENING
+            self._awaits_go = False
             try:
                 await self._serve()
             except Exception:

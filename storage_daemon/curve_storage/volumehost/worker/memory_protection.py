@@ -10,7 +10,9 @@ from __future__ import annotations
 import ctypes
 import os
 
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
+_MCL_ONFAULT = 4
 _PR_SET_IO_FLUSHER = 57
 _PR_SET_NAME = 15
 _libc = ctypes.CDLL(None, use_errno=True)

@@ -58,12 +58,14 @@ def take(directory: Path, cipher: FileCipher | None = None) -> list[bytes]:
     except FileNotFoundError:
         return []
     path.unlink()
-    requests, start = [], 0
+    requests = []
+    start = 0
     while start + abi.IN_HEADER.size <= len(data):
         length = abi.IN_HEADER_START.unpack_from(data, start)[0]
         if length < abi.IN_HEADER.size or start + length > len(data):
             break
-        request, end = data[start : start + length], start + length + _CHECKSUM.size
+        request = data[start : start + length]
+        end = start + length + _CHECKSUM.size
         if data[start + length : end] != _CHECKSUM.pack(zlib.crc32(request)):
             # The length may be wrong too, so the next request cannot be found.
             break

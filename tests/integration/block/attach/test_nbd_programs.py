@@ -88,7 +88,8 @@ def test_nbdinfo_reports_export_size_and_capabilities(serve: Callable[..., Serve
 
 def test_nbdcopy_round_trip_preserves_data(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve()
-    source, back = tmp_path / "source", tmp_path / "back"
+    source = tmp_path / "source"
+    back = tmp_path / "back"
     source.write_bytes(os.urandom(SIZE - 8 * MiB) + bytes(8 * MiB))
     command("nbdcopy", "--connections=4", source, server.uri)
     assert server.file.read_bytes() == source.read_bytes()

@@ -31,7 +31,8 @@ from curve_storage.wire.messages import ChunkMeta, MessageType, group_id
 from curve_storage.wire.token import Keyring, volume_scope
 from tests.support.waiting import WaitTimeout
 
-POOL, VOLUME = 1, 5
+POOL = 1
+VOLUME = 5
 DEADLINE = 60.0
 
 
@@ -143,7 +144,8 @@ class Process:
 
     def kill(self, number: int = signal.SIGKILL) -> int:
         """Send the signal, wait for the process to exit and return its exit status."""
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         if process is None:
             return 0
         process.send_signal(number)
@@ -243,7 +245,9 @@ class Client:
     def __init__(self, cluster: Cluster, group: int, *, volume: int = VOLUME, epoch: int = 1, generation: int = 1):
         self.cluster = cluster
         self.group = group
-        self.volume, self.epoch, self.generation = volume, epoch, generation
+        self.volume = volume
+        self.epoch = epoch
+        self.generation = generation
         wall = time.time() + 3600
         token = cluster.keyring.sign(volume_scope(volume), epoch=epoch, rights="rw", expires=wall)
         self.pool = ChannelPool(token=lambda: token, client="test")

@@ -25,7 +25,8 @@ def small_disk(tmp_path: Path, real: SimpleNamespace) -> Iterator[Path]:
     """Mount a 256 MiB ext4 file system on a loop device."""
     if not real.root:
         pytest.fail("this test mounts a file system: run it as root", pytrace=False)
-    image, mount = tmp_path / "disk.img", tmp_path / "disk"
+    image = tmp_path / "disk.img"
+    mount = tmp_path / "disk"
     mount.mkdir()
     with open(image, "wb") as file:
         file.truncate(256 * MiB)

@@ -112,7 +112,8 @@ async def test_random_sigkills_lose_no_acknowledged_writes(cluster: Any, block: 
 
     async def work(client: Any, lane: int) -> None:
         while not done:
-            chunk, number = rng.randint(1, 3), lane * 64 + rng.randint(0, 60)
+            chunk = rng.randint(1, 3)
+            number = lane * 64 + rng.randint(0, 60)
             data = b"".join(block(rng.getrandbits(60)) for _ in range(rng.choice([1, 1, 1, 4])))
             await client.write(chunk, number, data)
 

@@ -25,7 +25,8 @@ def disk(tmp_path: Path, real: SimpleNamespace) -> Iterator[Path]:
     """Provide an empty file system of 10 GiB. Its image stays sparse, because files are only allocated."""
     if not real.root:
         pytest.fail("this test mounts a file system: run it as root", pytrace=False)
-    image, root = tmp_path / "image", tmp_path / "disk"
+    image = tmp_path / "image"
+    root = tmp_path / "disk"
     root.mkdir()
     subprocess.run(["mkfs.ext4", "-q", "-m0", "-O", "^has_journal", image, "10G"], check=True, capture_output=True)
     subprocess.run(["mount", "-o", "loop,noinit_itable,nobarrier", image, root], check=True)

@@ -112,11 +112,14 @@ def test_garbage_input_is_rejected_or_buffered_without_crash(data: bytes, step: 
 def test_fragmented_input_produces_same_reply(step: int) -> None:
     request = FLAGS + option(nbd.Option.LIST) + option(nbd.Option.GO, info(b"demo", nbd.Info.BLOCK_SIZE))
     whole = nbd.Negotiation(EXPORT).feed(memoryview(request))[1]
-    machine, pending, out = nbd.Negotiation(EXPORT), b"", b""
+    machine = nbd.Negotiation(EXPORT)
+    pending = b""
+    out = b""
     for at in range(0, len(request), step):
         pending += request[at : at + step]
         used, answer = machine.feed(memoryview(pending))
-        pending, out = pending[used:], out + answer
+        pending = pending[used:]
+        out = out + answer
     assert out == whole and machine.transmission is EXPORT
 
 

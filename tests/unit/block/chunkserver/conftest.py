@@ -103,7 +103,8 @@ class FakeHost:
             raise NotLeader("not the leader", leader=str(self.leader_elsewhere))
         log = self.logs[group]
         log.append((bytes(header), bytes(payload)))
-        machine, index = self.machines[group], len(log)
+        machine = self.machines[group]
+        index = len(log)
 
         def commit() -> None:
             on_complete(machine.apply(index, 1, log[index - 1][0], memoryview(log[index - 1][1])), None)

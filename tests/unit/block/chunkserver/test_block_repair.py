@@ -277,7 +277,8 @@ async def test_repair_overtaken_by_snapshot_does_not_restore_old_block(
     later = group.write(1, 0, 11, nodes=(2,))
     for node in (1, 2):
         group.rot(1, 0, node)
-    taken, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    taken = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     fetch = group.replicas.fetch
@@ -299,7 +300,8 @@ async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_bloc
     group.write(1, 0, 10, 20)
     later = group.write(1, 0, 11, nodes=(2,))
     group.rot(1, 0, node=2)
-    taken, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    taken = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     assert await sink._replace_early()  # as for the next chunk, on a full disk

@@ -236,7 +236,8 @@ async def test_uncached_chunk_is_not_opened_on_event_loop(
     await machine.checkpoint()
     machine.chunks.close_all()
     cached = False
-    really_preadv, really_pread = os.preadv, os.pread
+    really_preadv = os.preadv
+    really_pread = os.pread
 
     def preadv(descriptor: int, buffers: list[bytearray], offset: int, flags: int = 0) -> int:
         if flags and not offset and not cached:

@@ -21,13 +21,15 @@ async def test_early_chunk_replacement_does_not_fsync_on_event_loop(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A snapshot can contain thousands of chunks, and a blocked event loop stalls every copyset."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
     await target.machine.checkpoint()
     for chunk in range(1, 7):
         source.write(chunk, 1, chunk)
-    synced, real = list[str](), raft_snapshot.fsync_directory
+    synced = list[str]()
+    real = raft_snapshot.fsync_directory
 
     def sync(path: Path) -> None:
         synced.append(threading.current_thread().name)
@@ -36,7 +38,8 @@ async def test_early_chunk_replacement_does_not_fsync_on_event_loop(
     monkeypatch.setattr(raft_snapshot, "fsync_directory", sync)
     target.machine.context.io = ThreadPoolExecutor(1, "io")
     target.disk.pool.start()
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     assert sink._replaced_early and synced and all(name.startswith("io") for name in synced)
@@ -50,7 +53,8 @@ async def test_old_writes_applied_during_snapshot_do_not_corrupt_received_chunks
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     """A full disk delays applying log entries while the leader's log moves on."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
     held_back = [source.write(chunk, 1, 10 * chunk) for chunk in range(1, 7)]
@@ -63,7 +67,8 @@ async def test_old_writes_applied_during_snapshot_do_not_corrupt_received_chunks
             await asyncio.sleep(0.01)
 
     worker = asyncio.create_task(clean())
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     for command in held_back:
@@ -82,10 +87,12 @@ async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_sna
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     """A new leader sends the next snapshot into the same directory."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
 
     async def receive() -> None:
         async for piece in taken.pieces():
@@ -97,7 +104,8 @@ async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_sna
     sink.abort()
     source.write(3, 1, 33)
     target.disk.settle()
-    later, following = await source.machine.snapshot(), await target.machine.restore()
+    later = await source.machine.snapshot()
+    following = await target.machine.restore()
     later.exclude_existing(following.held)
     async for piece in later.pieces():
         await following.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
@@ -113,12 +121,14 @@ async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_sna
 
 async def test_snapshot_overtaken_by_log_does_not_roll_back_chunks(tmp_path: Path, parts: SimpleNamespace) -> None:
     """Leadership changes during the transfer, and the new leader catches the receiver up from its log."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
     log = [source.write(chunk, 1, 10 * chunk) for chunk in range(1, 7)]
     for partly in (False, True):
-        taken, sink = await source.machine.snapshot(), await target.machine.restore()
+        taken = await source.machine.snapshot()
+        sink = await target.machine.restore()
         if partly:
             taken.exclude_existing(sink.held)
         pieces = [SnapshotPiece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]

@@ -31,7 +31,8 @@ async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path
     """A lagging replica may end up as the only peer left, and then receives its own copy back in a snapshot."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    mine, third = group.mine, group.machines[3]
+    mine = group.mine
+    third = group.machines[3]
     group.write(3, 1, 77, nodes=(1, 2))
     await group.relief().drain_copyset(mine)
     assert mine.deferred.chunks() == [3], "replica 3 has not shown it"
@@ -43,7 +44,8 @@ async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path
     wanted = block(3) + block(77) + bytes(BLOCK_SIZE)
     assert bytes(await group.read(3, 0, 3)) == wanted
     mine.context.peers = group.repairer
-    source, sink = await mine.snapshot(), await third.restore()
+    source = await mine.snapshot()
+    sink = await third.restore()
     async for piece in source.pieces():
         await sink.piece(piece)
     await sink.commit(source.index)
@@ -56,7 +58,8 @@ async def test_chunk_data_is_dropped_only_if_peers_have_all_changes(tmp_path: Pa
     group.disks[1].file_system_full = True
     for chunk in (1, 2, 3):
         group.write(chunk, 0, chunk)
-    changes, shown = group.mine.deferred.changes_of(3), group.mine.applied
+    changes = group.mine.deferred.changes_of(3)
+    shown = group.mine.applied
     # This write arrives while the peers are being queried.
     group.write(3, 1, 99)
     group.mine.drop_deferred(3, changes, shown)
@@ -131,7 +134,8 @@ async def test_a_half_filled_chunk_never_replaces_a_good_copy(
         group.mine.chunks.close(chunk)
         group.mine.context.peers = group.repairer
     group.replicas.down = {2}
-    source, sink = await group.mine.snapshot(), await third.restore()
+    source = await group.mine.snapshot()
+    sink = await third.restore()
     async for piece in source.pieces():
         await sink.piece(piece)
     await sink.commit(source.index)
@@ -266,7 +270,8 @@ async def test_chunk_without_data_keeps_its_volume_owner(tmp_path: Path, parts: 
     await group.run_out_of_space()
     assert group.mine.chunks.missing_chunks == {3} and group.mine.owner(3) == 5
     new = parts.Disk(tmp_path / "4", files=6).create()
-    source, sink = await group.mine.snapshot(), await new.restore()
+    source = await group.mine.snapshot()
+    sink = await new.restore()
     async for piece in source.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(source.index)
@@ -292,8 +297,10 @@ async def test_full_replica_installs_snapshot_after_long_outage(tmp_path: Path, 
     group.disks[1].file_system_full = False
     for chunk in (1, 2, 3):
         group.write(chunk, 1, 70 + chunk, nodes=(2, 3))
-    mine, other = group.mine, group.machines[2]
-    source, sink = await other.snapshot(), await mine.restore()
+    mine = group.mine
+    other = group.machines[2]
+    source = await other.snapshot()
+    sink = await mine.restore()
     source.exclude_existing(sink.held)
     async for piece in source.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
@@ -341,8 +348,10 @@ async def test_incomplete_snapshot_from_full_disk_does_not_roll_back_chunks(
     await group.run_out_of_space()
     later = group.write(3, 0, 33, nodes=(1, 3))
     assert group.mine.deferred.chunks() == [3]
-    group.mine.context.peers, group.replicas.down = group.repairer, {3}
-    taken, sink = await group.mine.snapshot(), await group.machines[2].restore()
+    group.mine.context.peers = group.repairer
+    group.replicas.down = {3}
+    taken = await group.mine.snapshot()
+    sink = await group.machines[2].restore()
     async for piece in taken.pieces():  # chunk 3 is the receiver's own
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     group.apply(later, nodes=(2,))
@@ -363,9 +372,11 @@ async def test_snapshot_between_two_full_disks_completes(tmp_path: Path, parts: 
     for chunk in (3, 4, 5):
         group.write(chunk, 0, chunk + 30, nodes=(1, 3))
     assert group.mine.deferred.chunks() == [3, 4, 5] and group.disks[2].pool.free == 1
-    group.mine.context.peers, group.replicas.down = group.repairer, {2}
+    group.mine.context.peers = group.repairer
+    group.replicas.down = {2}
     group.disks[2].pool.start()
-    taken, sink = await group.mine.snapshot(), await group.machines[2].restore()
+    taken = await group.mine.snapshot()
+    sink = await group.machines[2].restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(taken.index)
@@ -381,7 +392,8 @@ async def test_deferred_writes_from_snapshot_are_readable_immediately(tmp_path: 
     await group.run_out_of_space()
     group.write(3, 0, 33, nodes=(1, 3))
     group.mine.context.peers, second = group.repairer, group.machines[2]
-    taken, sink = await group.mine.snapshot(), await second.restore()
+    taken = await group.mine.snapshot()
+    sink = await second.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(taken.index)
@@ -397,7 +409,8 @@ async def test_snapshot_from_full_disk_queries_unreachable_peer_only_once(
     """Querying it for each MiB would make the receiver time out, because unwritten ranges send nothing."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    group.mine.context.peers, group.replicas.down = group.repairer, {2}
+    group.mine.context.peers = group.repairer
+    group.replicas.down = {2}
     group.replicas.asked.clear()
     assert [piece async for piece in (await group.mine.snapshot()).pieces()]
     assert [node for node, _, _ in group.replicas.asked].count(2) == 1
@@ -423,7 +436,8 @@ async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_che
     with monkeypatch.context() as full:
         full.setattr(os, "pwrite", pwrite)
         last = group.write(1, 0, 31, nodes=(1,))
-        taken, sink = await group.mine.snapshot(), await second.restore()
+        taken = await group.mine.snapshot()
+        sink = await second.restore()
         async for piece in taken.pieces():
             await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
         group.apply(later, nodes=(2,))

@@ -98,7 +98,9 @@ async def test_unaligned_or_out_of_bounds_ranges_are_rejected(node: Node, offset
 @pytest.mark.parametrize("reopened", [False, True])
 async def test_chunk_is_accessible_only_to_its_volume(node: Node, reopened: bool) -> None:
     """Tokens name a volume but no chunks, so the chunkserver must check ownership itself."""
-    group, owner, other = node.parts.GROUP, node.client(), node.client(volume_scope(6))
+    group = node.parts.GROUP
+    owner = node.client()
+    other = node.client(volume_scope(6))
     await write(node, owner, 1, 0, block(1))
     await call(node.client("cluster"), MessageType.ALLOCATE, packed(group=group, chunks=[(200, 6), (1, 6)]))
     vector = VECTOR.pack(group, 6, 1, 1, 0, 1) + EXTENT.pack(1, 1, 0, BLOCK_SIZE)
@@ -145,7 +147,8 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
     await node.machine.checkpoint()
     node.machine.load()
     heads = 0
-    really_preadv, really_pread = os.preadv, os.pread
+    really_preadv = os.preadv
+    really_pread = os.pread
 
     def preadv(descriptor: int, buffers: list[Any], offset: int, flags: int = 0) -> int:
         if flags and not offset and not heads:
@@ -173,7 +176,8 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
 async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(node: Node) -> None:
     """A peer must not drop its own copy because of data that is only deferred here."""
     node.disk.file_system_full = True
-    machine, seq = node.machine, 100
+    machine = node.machine
+    seq = 100
     for chunk in range(1, 10):  # there are eight files
         for number in (0, 2):
             seq += 1
@@ -250,7 +254,8 @@ async def test_a_fence_refuses_the_old_epoch_reads_too(node: Node) -> None:
 async def test_follower_rejects_io_with_leader_hint(node: Node) -> None:
     channel = node.client()
     await write(node, channel, 1, 0, block(1))
-    node.host.leading, node.host.leader_elsewhere = False, 3
+    node.host.leading = False
+    node.host.leader_elsewhere = 3
     node.machine.on_role(False, 2)
     for attempt in (write(node, channel, 1, 0, block(2)), read(node, channel, 1, 0, BLOCK_SIZE)):
         with pytest.raises(NotLeader) as caught:

@@ -81,7 +81,8 @@ def daemon(tmp_path: Path, addresses: list[str]) -> ReplicaDaemon:
     made = ChunkServer(
         ChunkServerConfig(name="cs", data=tmp_path, listen="127.0.0.1:0", http="127.0.0.1:0", mds=addresses, zone="z")
     ).daemon
-    made.identity, made.address = NODE, "here:8200"
+    made.identity = NODE
+    made.address = "here:8200"
     made._failure_reporter = DiskFailureReporter(tmp_path / FILE, SystemClock(), None)
     return made
 

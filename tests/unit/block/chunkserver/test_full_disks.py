@@ -87,7 +87,8 @@ def test_offline_member_capacity_is_estimated_from_its_last_report(tmp_path: Pat
     disk = parts.Disk(tmp_path, files=8)
     machine = disk.create()
     machine.on_membership(Membership(voters=(1, 2, 3)))
-    notices, last = {2: 1 + 5}, {3: 1 + 2}
+    notices = {2: 1 + 5}
+    last = {3: 1 + 2}
     placed = PeerChunkCache(Repairer(1, Nobody(), sleep=instantly).has_file)
     space = SpaceNotices(disk.pool, notices, set(), placed, OfflineMembers(last, {parts.GROUP: machine}))
     rooms = [space.peer_capacity(machine)]
@@ -223,7 +224,8 @@ async def test_leader_rejects_writes_when_a_member_is_out_of_space(tmp_path: Pat
         return there
 
     assert there.peer_capacity(leader) == PLENTY  # type: ignore[arg-type]
-    big, rooms = bytes(MiB), []
+    big = bytes(MiB)
+    rooms = []
     for chunk in range(1, 12):
         told().check(leader, [chunk])  # type: ignore[arg-type]
         rooms.append(there.peer_capacity(leader))  # type: ignore[arg-type]
@@ -262,7 +264,9 @@ async def test_reads_are_correct_under_random_out_of_space_errors(
     crowded = 0
     for seq in range(1, 120):
         refusing = rng.random() < 0.4
-        chunk, first, action = rng.randint(1, 4), rng.randrange(SPAN), rng.random()
+        chunk = rng.randint(1, 4)
+        first = rng.randrange(SPAN)
+        action = rng.random()
         count = rng.randint(1, SPAN - first)
         blocks = expected.setdefault(chunk, [0] * SPAN)
         if action < 0.75:
@@ -387,7 +391,8 @@ async def test_unresponsive_peer_does_not_keep_copyset_paused(
     disk.file_system_full = True
     machine = disk.create()
     machine.membership = Membership(voters=(1, 2))  # type: ignore[assignment]
-    went_on, paused = asyncio.Event(), []
+    went_on = asyncio.Event()
+    paused = []
 
     class Silent:
         async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:

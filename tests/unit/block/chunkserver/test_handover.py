@@ -44,9 +44,11 @@ def test_leadership_transfers_never_oscillate(count: int) -> None:
     for reached in itertools.product(subsets, repeat=count):
         words = said(**{f"client{n}": members for n, members in enumerate(reached)})
         for start in VOTERS:
-            leader, moves = start, 0
+            leader = start
+            moves = 0
             while successor := words.choose_successor(leader, VOTERS, {}):
-                leader, moves = successor, moves + 1
+                leader = successor
+                moves = moves + 1
                 assert moves < len(VOTERS), (reached, start)
 
 
@@ -81,14 +83,17 @@ class _Elsewhere:
 
 
 async def test_follower_relays_report_and_leader_transfers_leadership(parts: SimpleNamespace) -> None:
-    host, others, clock = parts.FakeHost(1), _Elsewhere(), ManualClock()
+    host = parts.FakeHost(1)
+    others = _Elsewhere()
+    clock = ManualClock()
     host.machines[parts.GROUP], host.memberships[parts.GROUP] = None, Membership(VOTERS)
     host.logs[parts.GROUP] = []
     book = SimpleNamespace(address=lambda node: f"cs{node}:8200")
     handover = LeaderHandover(host, others, book, clock)  # type: ignore[arg-type]
     meta = {"group": parts.GROUP, "client": "node-7:1", "reached": [2, 3]}
 
-    host.leading, host.leader_elsewhere = False, 2
+    host.leading = False
+    host.leader_elsewhere = 2
     request = _Request(msgspec.msgpack.encode(meta))
     handover.reach(request)  # type: ignore[arg-type]
     await next(iter(handover._tasks))

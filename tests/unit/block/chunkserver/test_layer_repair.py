@@ -87,7 +87,8 @@ async def test_read_is_repeated_if_a_peer_has_already_merged_the_layer_under_rep
 
 async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool(group: Group) -> None:
     overwrite_after_two_snapshots(group)
-    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    source = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     pool = group.disks[1].pool
     before = pool.used, pool.free
     async for piece in source.pieces():
@@ -102,7 +103,8 @@ async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool
 async def test_receiver_keeps_a_limited_number_of_layers_open(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_snapshot, "MAX_OPEN_LAYERS", 1)
     overwrite_after_two_snapshots(group)
-    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    source = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     async for piece in source.pieces():
         await sink.piece(piece)
         assert sum(name.startswith("layer_") for name in sink._handles) <= 1

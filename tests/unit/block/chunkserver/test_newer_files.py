@@ -54,7 +54,8 @@ def test_chunk_of_an_unknown_format_is_not_taken_for_damaged(disk: Any, parts: S
 
 
 async def test_replica_with_unknown_meta_is_not_damaged(disk: Any, parts: SimpleNamespace) -> None:
-    host, group = parts.FakeHost(), parts.GROUP
+    host = parts.FakeHost()
+    group = parts.GROUP
     disk.create()
     host.memberships[group] = Membership(voters=(1, 2, 3))
     meta = disk.path() / checkpoint.FILE

@@ -168,7 +168,8 @@ async def test_create_is_done_once_and_reported(node: HeartbeatHarness) -> None:
     third = await node.beat()
     assert list(third.copysets) == [], "unchanged: not sent again"
     assert list(node.host.machines) == [GROUP]
-    fourth, fifth = await node.beat(), await node.beat()
+    fourth = await node.beat()
+    fifth = await node.beat()
     assert not fourth.full
     assert fifth.full
     assert len(fifth.copysets) == 1

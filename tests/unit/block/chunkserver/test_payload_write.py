@@ -30,7 +30,8 @@ def test_payload_is_readable_once_its_checksums_are_set(
     assert chunk.read_blocking(BLOCK_SIZE, LENGTH) == bytes(LENGTH)
     data = memoryview(mmap.mmap(-1, LENGTH + 1))[case == "unaligned buffer" :][:LENGTH]
     data[:] = os.urandom(LENGTH)
-    real_open, real_pwrite = os.open, os.pwrite
+    real_open = os.open
+    real_pwrite = os.pwrite
 
     def refuse_direct(path: Any, flags: int) -> int:
         if flags & os.O_DIRECT:

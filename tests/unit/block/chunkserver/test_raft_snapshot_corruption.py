@@ -17,7 +17,8 @@ from tests.unit.block.chunkserver.replica_group import Group, block
 
 
 async def copied(source: Copyset, target: Copyset) -> None:
-    taken, sink = await source.snapshot(), await target.restore()
+    taken = await source.snapshot()
+    sink = await target.restore()
     taken.exclude_existing(sink.held)
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))

@@ -32,7 +32,8 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     """Its disk has two free files, and its copyset six chunks."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, chunk, chunk)
     await source.machine.checkpoint()
@@ -65,7 +66,8 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
 async def test_unchanged_chunks_are_sent_if_missing_or_corrupt_at_receiver(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         written(source, target, chunk, 0, chunk)
     opened = target.machine.chunks.get(1)
@@ -78,7 +80,8 @@ async def test_unchanged_chunks_are_sent_if_missing_or_corrupt_at_receiver(
     assert [target.content(chunk, 1) for chunk in (1, 2, 3, 4)] == [block(value) for value in (1, 2, 3, 4)]
     # Corruption found after the receiver has listed its chunks aborts the transfer.
     source.write(4, 0, 44)
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     taken.exclude_existing(sink.held)
     opened = target.machine.chunks.get(3)
     assert opened is not None
@@ -93,7 +96,8 @@ async def test_unchanged_chunks_are_sent_if_missing_or_corrupt_at_receiver(
 
 async def test_next_snapshot_sends_only_changed_blocks(tmp_path: Path, parts: SimpleNamespace) -> None:
     """Otherwise a member could never catch up with a workload that touches every chunk during one transfer."""
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         for number in range(20):
             source.write(chunk, number, 10 * chunk + number)
@@ -119,7 +123,8 @@ async def test_next_snapshot_sends_only_changed_blocks(tmp_path: Path, parts: Si
 async def test_corrupt_retained_block_aborts_snapshot_and_is_sent_by_next_one(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for number in range(8):
         source.write(1, number, number)
     await copied(source, target)
@@ -129,7 +134,8 @@ async def test_corrupt_retained_block_aborts_snapshot_and_is_sent_by_next_one(
         file.seek(DATA_START + 5 * BLOCK_SIZE + 9)
         file.write(b"rot")
     source.write(2, 0, 2)
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     taken.exclude_existing(sink.held)
     refused = 0
     async for piece in taken.pieces():
@@ -151,14 +157,16 @@ async def test_concurrent_snapshots_or_discards_lose_no_blocks(
     tmp_path: Path, parts: SimpleNamespace, disturbance: str
 ) -> None:
     """Either more snapshots start than are tracked, or a block is discarded between a chunk's header and its data."""
-    source, target = Replica(parts, tmp_path / "a", files=6), Replica(parts, tmp_path / "b", files=6)
+    source = Replica(parts, tmp_path / "a", files=6)
+    target = Replica(parts, tmp_path / "b", files=6)
     for chunk in (1, 2):
         for number in range(12):
             source.write(chunk, number, 20 * chunk + number)
     await copied(source, target)
     for chunk in (1, 2):
         source.write(chunk, 0, 77)
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     taken.exclude_existing(sink.held)
     later = []
     async for piece in taken.pieces():
@@ -179,7 +187,8 @@ async def test_concurrent_snapshots_or_discards_lose_no_blocks(
 
 
 async def test_change_history_is_reset_after_running_older_version(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         written(source, target, chunk, 0, chunk)
     await source.machine.checkpoint()
@@ -202,7 +211,8 @@ async def test_any_flipped_bit_of_the_history_is_noticed(tmp_path: Path, parts: 
     for chunk in (1, 2):
         source.write(chunk, 0, chunk)
     await source.machine.checkpoint()
-    applied, path = source.machine.applied, source.machine.path
+    applied = source.machine.applied
+    path = source.machine.path
     good = (path / change_index.FILE).read_bytes()
     assert change_index.load(path, parts.GROUP, applied, 1).last == {1: 1, 2: 2}
     for bit in range(8 * len(good)):
@@ -216,13 +226,15 @@ async def test_any_flipped_bit_of_the_history_is_noticed(tmp_path: Path, parts: 
 async def test_crash_during_incremental_install_leaves_old_or_new_state(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, renames: int
 ) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3, 4):
         written(source, target, chunk, 0, chunk)
     await target.machine.checkpoint()
     source.write(1, 0, 11)
     source.delete(4)
-    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
     taken.exclude_existing(sink.held)
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
@@ -315,7 +327,8 @@ def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
 
 async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Path, parts: SimpleNamespace) -> None:
     """The sender transfers all six chunks, and the receiver has two free files."""
-    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    source = Replica(parts, tmp_path / "a", files=8)
+    target = Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
     await target.machine.checkpoint()
@@ -330,7 +343,8 @@ async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Pa
     worker = asyncio.create_task(clean())
 
     async def begun(pieces: int) -> tuple[Any, int]:
-        taken, sink = await source.machine.snapshot(), await target.machine.restore()
+        taken = await source.machine.snapshot()
+        sink = await target.machine.restore()
         async for piece in taken.pieces():
             await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
             pieces -= 1

@@ -22,7 +22,8 @@ async def received(group: Group) -> SnapshotSink:
     group.write(1, 0, 1)
     group.write(2, 0, 2)
     group.write(2, 0, 22, nodes=(2, 3))
-    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    source = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     source.exclude_existing(sink.held)
     async for piece in source.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
@@ -31,7 +32,8 @@ async def received(group: Group) -> SnapshotSink:
 
 def refuse_once(monkeypatch: pytest.MonkeyPatch, pattern: str) -> list[Path]:
     """Fail the first rename to `pattern` with ENOSPC, as when a directory cannot grow."""
-    real, refused = os.rename, list[Path]()
+    real = os.rename
+    refused = list[Path]()
 
     def rename(source: Path, target: Path) -> None:
         if not refused and Path(target).match(pattern):
@@ -100,7 +102,8 @@ async def test_chunk_whose_fsync_failed_never_replaces_old_chunk(
         group.write(chunk, 0, chunk)
     for chunk in (1, 2):
         group.write(chunk, 1, 22, nodes=(2, 3))
-    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    source = await group.machines[2].snapshot()
+    sink = await group.mine.restore()
     monkeypatch.setattr(os, "fsync", drop_pages)
     with pytest.raises(StoreReadOnly):
         async for piece in source.pieces():

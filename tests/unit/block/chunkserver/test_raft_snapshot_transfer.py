@@ -36,7 +36,8 @@ ZEROS = bytes(BLOCK_SIZE)
 
 
 async def test_snapshot_transfer_tolerates_concurrent_writes(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for number in range(600):
         source.write(1, number, number + 1)
     for chunk in range(2, 6):
@@ -76,7 +77,8 @@ async def test_snapshot_transfer_tolerates_concurrent_writes(tmp_path: Path, par
 
 
 async def test_chunk_freed_before_it_is_sent_does_not_break_snapshot(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         source.write(chunk, 7, chunk)
     taken = await source.machine.snapshot()
@@ -103,7 +105,8 @@ async def pieces_of(replica: Replica) -> tuple[int, list[SnapshotPiece]]:
 
 
 async def test_pending_file_releases_do_not_affect_installed_snapshot(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     target.write(1, 0, 99)
     # The file is released in the background.
@@ -119,7 +122,8 @@ async def test_pending_file_releases_do_not_affect_installed_snapshot(tmp_path: 
 
 
 async def test_an_aborted_transfer_leaves_the_old_state_and_no_files(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     source.write(2, 0, 2)
     target.write(9, 0, 99)
@@ -149,7 +153,8 @@ async def test_an_aborted_transfer_leaves_the_old_state_and_no_files(tmp_path: P
 async def test_a_crash_while_installing_gives_the_old_or_the_new_state(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, renames: int
 ) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     source.write(1, 1, 2)
     target.write(9, 0, 99)
@@ -197,7 +202,8 @@ async def test_a_crash_while_installing_gives_the_old_or_the_new_state(
 
 
 async def test_invalid_snapshot_pieces_are_rejected(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b", files=2)
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b", files=2)
     for chunk in range(1, 4):
         source.write(chunk, 0, 1)
     index, pieces = await pieces_of(source)
@@ -226,7 +232,8 @@ async def test_invalid_snapshot_pieces_are_rejected(tmp_path: Path, parts: Simpl
 
 
 async def test_corrupt_source_block_is_detected_at_receiver(tmp_path: Path, parts: SimpleNamespace) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     source.write(1, 1, 2)
     opened = source.machine.chunks.get(1)
@@ -260,13 +267,15 @@ async def test_snapshot_pieces_are_written_back_as_they_arrive(
 async def test_a_replica_removed_while_it_is_being_installed_is_no_failure_of_the_disk(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     index, pieces = await pieces_of(source)
     sink = await target.machine.restore()
     for piece in pieces:
         await sink.piece(piece)
-    copysets, host = target.disk.copysets, parts.FakeHost()
+    copysets = target.disk.copysets
+    host = parts.FakeHost()
     copysets.by_group[parts.GROUP] = target.machine
     await copysets.remove(parts.GROUP, host)
     with pytest.raises(Unavailable):
@@ -417,13 +426,15 @@ async def test_late_commit_does_not_abort_next_transfer(tmp_path: Path, parts: S
 
 async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, parts: SimpleNamespace) -> None:
     """The receiver restarts from its last checkpoint, so the chunk list that it sent is out of date."""
-    source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
+    source = Replica(parts, tmp_path / "a")
+    target = Replica(parts, tmp_path / "b")
     for chunk in (1, 2):
         target.apply(source.write(chunk, 0, chunk))
     await target.machine.checkpoint()
     target.apply(source.write(1, 0, 11))
     source.write(2, 0, 22)
-    receiver, said = receiving_with(target.machine), []
+    receiver = receiving_with(target.machine)
+    said = []
 
     async def call(kind: MessageType, meta: bytes, payload: Any = b"", timeout: float = 0.0) -> Any:
         nonlocal receiver

@@ -82,7 +82,9 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     disk: Any, parts: SimpleNamespace, made_anew: bool
 ) -> None:
     """The removed replica must not touch its directory, which a new replica may now use."""
-    host, voters, clock = parts.FakeHost(), Membership(voters=(1,)), ManualClock()
+    host = parts.FakeHost()
+    voters = Membership(voters=(1,))
+    clock = ManualClock()
     disk.copysets.create(parts.GROUP, voters, host)
     copyset = disk.copysets.by_group[parts.GROUP]
     copyset.allocations.add(parts.ALLOCATIONS)

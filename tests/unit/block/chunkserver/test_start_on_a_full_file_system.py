@@ -77,7 +77,8 @@ async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
 async def test_starts_on_full_disk_with_ready_snapshot(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replica, host = Replica(parts, tmp_path, files=3), parts.FakeHost()
+    replica = Replica(parts, tmp_path, files=3)
+    host = parts.FakeHost()
     host.add_group(parts.GROUP, replica.machine)
     replica.write(1, 0, 11)
     await replica.machine.checkpoint()

@@ -235,7 +235,9 @@ async def test_discarded_chunk_stays_in_its_snapshot_until_that_is_deleted(port:
 
 
 async def test_deleting_100_snapshots_in_random_order_under_writes_frees_all_layers(port: Port) -> None:
-    rng, present, images = random.Random(1), [1, 2, *[0] * 14], {}
+    rng = random.Random(1)
+    present = [1, 2, *[0] * 14]
+    images = {}
 
     async def change() -> None:
         at = rng.randrange(16)
@@ -312,7 +314,8 @@ async def test_flattening_frees_each_chunk_of_a_purged_source_before_it_copies_t
     await port.send(MessageType.RETIRE, chunks=[1, 2])
     await port.compact()
     await port.status(6, MessageType.FLATTEN)
-    compactor, counts = port.compactor(), []
+    compactor = port.compactor()
+    counts = []
     while await compactor.compact_once():
         counts.append(len(port.files("chunk")))
     assert counts == [3, 2, 3, 2]
@@ -325,7 +328,8 @@ async def test_tokens_reach_only_their_own_volume_or_snapshot(port: Port) -> Non
     await port.cut(10, 20)
     await port.clone(6, 100, 10)
     await port.send(MessageType.FENCE, epoch=9)
-    volume, snapshot = node.client(volume_scope(VOLUME), 9), node.client(snapshot_scope(VOLUME), 10, "r")
+    volume = node.client(volume_scope(VOLUME), 9)
+    snapshot = node.client(snapshot_scope(VOLUME), 10, "r")
     assert await read(node, snapshot, 1, 0, BLOCK_SIZE, sn=11) == block(1)
     assert await read(node, node.client(volume_scope(6)), 100, 0, BLOCK_SIZE, volume=6) == block(1)
     changes = packed(group=node.parts.GROUP, volume=VOLUME, snapshot=20, chunks=[1])

@@ -8,12 +8,10 @@ from hypothesis import strategies as st
 
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, MAX_TOMBSTONES, WriteAdmission, WriterTable
 
-APPLY, AGAIN, FENCED, STALE = (
-    WriteAdmission.APPLY,
-    WriteAdmission.ALREADY_APPLIED,
-    WriteAdmission.FENCED,
-    WriteAdmission.STALE,
-)
+APPLY = WriteAdmission.APPLY
+AGAIN = WriteAdmission.ALREADY_APPLIED
+FENCED = WriteAdmission.FENCED
+STALE = WriteAdmission.STALE
 
 
 def test_repeated_sequence_number_is_applied_once() -> None:
@@ -60,7 +58,8 @@ def test_a_deleted_volume_stays_deleted_also_after_restoring() -> None:
 
 def test_table_keeps_all_live_volumes_and_only_recently_deleted_ones() -> None:
     """A replica that ran an older version may have another deletion order, but must reach the same result."""
-    table, other = WriterTable(), WriterTable()
+    table = WriterTable()
+    other = WriterTable()
     living = range(1_000_000, 1_000_010)
     for volume in living:
         table.admit(volume, 1, 1, 1, 1)
@@ -107,7 +106,8 @@ def test_decisions_equal_the_model(requests: list, random: object) -> None:
             assert verdict is FENCED
             continue
         if writer > newest.get(volume, (0, 0)):
-            newest[volume], low[volume] = writer, 0
+            newest[volume] = writer
+            low[volume] = 0
             fence[volume] = max(fence.get(volume, 0), epoch)
         low[volume] = max(low[volume], floor)
         if seq < low[volume]:

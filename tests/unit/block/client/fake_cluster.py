@@ -163,7 +163,8 @@ class FakeCluster:
             raise errors.NotLeader("not the leader", leader=str(group.leader))
         assert request.identity is not None
         request.identity.check("volume", meta.volume, write=kind != MessageType.CHUNK_READ, epoch=meta.epoch)
-        payload, start = b"", 0
+        payload = b""
+        start = 0
         for each in metas:
             end = start + (each.length if kind == MessageType.CHUNK_WRITE else 0)
             try:
@@ -194,7 +195,9 @@ class FakeCluster:
         if writer < group.writer:
             raise errors.Fenced("a newer writer is at work")
         if writer > group.writer:
-            group.writer, group.low, group.applied = writer, 1, set()
+            group.writer = writer
+            group.low = 1
+            group.applied = set()
         assert meta.low <= meta.seq
         if meta.seq < group.low:
             raise errors.FailedPrecondition("stale")

@@ -154,7 +154,8 @@ async def test_write_waiting_for_space_does_not_pin_lowest_sequence_number(fake:
     """Copysets reject sequence numbers that are too far above the lowest outstanding one."""
     volume = await opened(fake)
     await volume.write(0, b"x" * 4096)
-    start, full = len(fake.seen), [True]
+    start = len(fake.seen)
+    full = [True]
     lost = [reply_lost]
 
     def script(_node: int, kind: int, meta: ChunkMeta) -> Fault | errors.CurveError | None:
@@ -311,7 +312,8 @@ async def test_writer_refreshes_session_before_accepting_fenced_allocation(
 async def test_session_lost_to_newer_epoch_fences_volume(fake: FakeCluster) -> None:
     fake.session_ttl = 0.3
     volume = await opened(fake)
-    fake.session, fake.epoch = "taken", 2
+    fake.session = "taken"
+    fake.epoch = 2
     await until(lambda: volume.fenced)
     with pytest.raises(errors.Fenced):
         await volume.read(0, 4096)
@@ -320,7 +322,8 @@ async def test_session_lost_to_newer_epoch_fences_volume(fake: FakeCluster) -> N
 
 async def test_size_and_throttle_follow_the_mds(fake: FakeCluster) -> None:
     volume = await opened(fake)
-    fake.size, fake.throttle = 6 * GiB, (20, 0)
+    fake.size = 6 * GiB
+    fake.throttle = (20, 0)
     assert await volume.refresh() == 6 * GiB
     await volume.write(5 * GiB, b"x" * 4096)
     started = time.monotonic()
@@ -408,7 +411,8 @@ async def test_random_operations_under_random_faults(
 
     volume = await opened(fake)
     fake.script = script
-    area, base = 512 * KiB, CHUNK_SIZE - 256 * KiB
+    area = 512 * KiB
+    base = CHUNK_SIZE - 256 * KiB
     shadow = bytearray(area)
     slots = 8  # concurrent operations work on disjoint byte ranges with shared blocks between them
     width = area // slots
@@ -419,7 +423,8 @@ async def test_random_operations_under_random_faults(
             begin = rng.randrange(start, stop)
             end = min(stop, begin + rng.choice((1, 512, 4096, 10000, width)))
             if rng.random() < 0.5:
-                begin, end = (begin + 4095) // 4096 * 4096, end // 4096 * 4096
+                begin = (begin + 4095) // 4096 * 4096
+                end = end // 4096 * 4096
             if end <= begin:
                 continue
             action = rng.random()

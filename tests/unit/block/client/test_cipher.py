@@ -30,7 +30,8 @@ VECTORS = (
 def reference(unit: int, plain: bytes) -> bytes:
     """Encrypt one data unit as the standard defines it, from single AES blocks."""
     data_aes, tweak_aes = (Cipher(algorithms.AES(half), modes.ECB()).encryptor() for half in (KEY[:32], KEY[32:]))
-    tweak, result = int.from_bytes(tweak_aes.update(unit.to_bytes(16, "little")), "little"), bytearray()
+    tweak = int.from_bytes(tweak_aes.update(unit.to_bytes(16, "little")), "little")
+    result = bytearray()
     for start in range(0, len(plain), 16):
         masked = (int.from_bytes(plain[start : start + 16], "little") ^ tweak).to_bytes(16, "little")
         result += (int.from_bytes(data_aes.update(masked), "little") ^ tweak).to_bytes(16, "little")
@@ -40,14 +41,16 @@ def reference(unit: int, plain: bytes) -> bytes:
 
 @pytest.mark.parametrize(("unit", "start", "end"), VECTORS)
 def test_ciphertext_matches_the_vectors_of_ieee_1619(unit: int, start: str, end: str) -> None:
-    plain, cipher = bytes(range(256)) * 16, VolumeCipher(KEY)
+    plain = bytes(range(256)) * 16
+    cipher = VolumeCipher(KEY)
     stored = cipher.encrypt(unit * UNIT_BYTES, plain)
     assert (stored[:32].hex(), stored[496:512].hex()) == (start, end)
     assert stored == reference(unit, plain) and cipher.decrypt(unit * UNIT_BYTES, stored) == plain
 
 
 def test_every_range_of_blocks_in_three_units_matches_the_reference() -> None:
-    size, cipher = 32768, VolumeCipher(KEY)
+    size = 32768
+    cipher = VolumeCipher(KEY)
     plain = random.Random(1).randbytes(3 * size)
     stored = b"".join(reference(7 + each, plain[each * size : (each + 1) * size]) for each in range(3))
     ranges = list(combinations(range(0, len(plain) + 1, BLOCK_SIZE), 2))
@@ -59,7 +62,8 @@ def test_every_range_of_blocks_in_three_units_matches_the_reference() -> None:
 
 
 def test_only_a_block_that_is_stored_as_zeros_reads_as_zeros() -> None:
-    cipher, zeros = VolumeCipher(KEY), bytes(BLOCK_SIZE)
+    cipher = VolumeCipher(KEY)
+    zeros = bytes(BLOCK_SIZE)
     almost = zeros[:-1] + b"1"
     written = bytes(cipher.encrypt(2 * BLOCK_SIZE, b"x" * BLOCK_SIZE))
     plain = bytes(cipher.decrypt(0, zeros + almost + written + zeros))

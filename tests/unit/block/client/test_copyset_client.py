@@ -59,7 +59,8 @@ async def parts() -> AsyncIterator[SimpleNamespace]:
         cluster, found.grant, stall, timeout=None, operation_names={KIND: "lookup"}, server_kind="metaserver"
     )
     route = found.calls.route(GROUP)
-    route.members, route.leader = dict(enumerate(addresses, 1)), 1
+    route.members = dict(enumerate(addresses, 1))
+    route.leader = 1
     found.calls.start()
     yield found
     await found.calls.close(Cancelled("closed"))

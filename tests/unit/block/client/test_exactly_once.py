@@ -24,7 +24,8 @@ UNKNOWN = (
     errors.Unavailable("connection lost"),
     errors.Aborted("leadership was lost"),
 )
-SPACE_TYPES, UNTAKEN_TYPES = tuple(map(type, SPACE)), tuple(map(type, UNTAKEN))
+SPACE_TYPES = tuple(map(type, SPACE))
+UNTAKEN_TYPES = tuple(map(type, UNTAKEN))
 MAX_CONCURRENT_MUTATIONS = 2
 """Maximum number of concurrent mutations. It is small so that each one sees many events."""
 PICK = st.integers(0, 3)
@@ -49,7 +50,8 @@ class Message:
 class Copyset(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.sequence, self.table = SequenceAllocator(), WriterTable()
+        self.sequence = SequenceAllocator()
+        self.table = WriterTable()
         self.open: list[Mutation] = []
         self.ended: list[Mutation] = []
         self.arriving: list[Message] = []

@@ -28,7 +28,9 @@ from curve_storage.units import CHUNK_SIZE, MiB
 
 @given(st.lists(st.booleans(), max_size=200), st.randoms())
 def test_low_watermark_is_lowest_outstanding_sequence_number(steps: list[bool], rng: random.Random) -> None:
-    sequence, open_numbers, last = SequenceAllocator(), dict[int, int](), 0
+    sequence = SequenceAllocator()
+    open_numbers = dict[int, int]()
+    last = 0
     for begin in steps:
         if open_numbers and rng.random() < 0.2:
             first = rng.choice(sorted(open_numbers))
@@ -85,7 +87,9 @@ async def test_partial_writes_wait_for_earlier_ones_and_hold_later_ones() -> Non
 
 
 def test_throttle_lets_the_rate_through_and_no_more() -> None:
-    bucket, now, served = TokenBucket(100, 0.0), 0.0, 0
+    bucket = TokenBucket(100, 0.0)
+    now = 0.0
+    served = 0
     while now < 10:
         delay = bucket.take(1, now)
         served += 1
@@ -166,7 +170,8 @@ def test_stall_begins_after_a_second_and_ends_with_the_last_waiter() -> None:
 
 
 def test_configuration_is_found_in_order(tmp_path: Path) -> None:
-    explicit, by_environment = tmp_path / "a.yaml", tmp_path / "b.yaml"
+    explicit = tmp_path / "a.yaml"
+    by_environment = tmp_path / "b.yaml"
     environ = {"HOME": str(tmp_path), "CURVE_CLIENT_CONFIG": str(by_environment)}
     assert find_config_file(explicit, environ) == explicit
     assert find_config_file(None, environ) == by_environment

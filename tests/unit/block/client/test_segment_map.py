@@ -25,7 +25,8 @@ def reply(index: int, rng: random.Random, chunks: int = CHUNKS_PER_SEGMENT) -> p
 def test_any_segment_survives_packing(seed: int) -> None:
     """This includes segments that no MDS creates: several pools, scattered chunk IDs and maximum values."""
     rng = random.Random(seed)
-    pools, step = rng.choice([[3], [0, (1 << 32) - 1]]), rng.choice([1, 2, 0])
+    pools = rng.choice([[3], [0, (1 << 32) - 1]])
+    step = rng.choice([1, 2, 0])
     first = rng.choice([0, 1 << 63, rng.getrandbits(60)])
     made = [(group_id(rng.choice(pools), rng.getrandbits(32)), first + step * number) for number in range(64)]
     assert unpack(pack(made)) == made
@@ -38,7 +39,8 @@ def test_an_ordinary_segment_is_small(pool: int, first: int) -> None:
 
 
 def test_segments_evicted_from_unpacked_cache_are_still_readable() -> None:
-    segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
+    segments = SegmentMap(ManualClock(), exclusive=True)
+    rng = random.Random(1)
     count = MAX_UNPACKED_SEGMENTS + 500
     stored = {}
     for index in range(count):
@@ -52,7 +54,8 @@ def test_segments_evicted_from_unpacked_cache_are_still_readable() -> None:
 
 
 def test_memory_of_a_large_volume() -> None:
-    segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
+    segments = SegmentMap(ManualClock(), exclusive=True)
+    rng = random.Random(1)
     tracemalloc.start()
     try:
         for index in range(MAX_UNPACKED_SEGMENTS):
@@ -67,7 +70,8 @@ def test_memory_of_a_large_volume() -> None:
 
 
 def test_incomplete_or_late_segment_replies_are_ignored() -> None:
-    segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
+    segments = SegmentMap(ManualClock(), exclusive=True)
+    rng = random.Random(1)
     with pytest.raises(CurveError, match="63 chunks"):
         segments.store(1, reply(1, rng, 63))
     assert segments.get(1) is None and not segments.is_known_unallocated(1)

@@ -218,7 +218,8 @@ def test_fio_final_verification_detects_one_changed_byte(tmp_path: Path) -> None
 
 
 def test_copy_of_a_snapshot_may_hold_only_versions_from_the_time_of_the_snapshot() -> None:
-    shadow, block = Shadow([(7, 1)], SALT, "volume"), Span(7, 1, None)
+    shadow = Shadow([(7, 1)], SALT, "volume")
+    block = Span(7, 1, None)
 
     def write() -> None:
         while (span := shadow.take()).version is None:

@@ -37,7 +37,8 @@ def test_missing_writes_and_errors_are_losses() -> None:
 
 @pytest.mark.parametrize("call", ["mkdir", "fsync", "rename", "close"])
 def test_blocked_call_counts_towards_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    now, usual = [0.0], getattr(os, call)
+    now = [0.0]
+    usual = getattr(os, call)
 
     def slow(*arguments: object) -> None:
         now[0] += 5

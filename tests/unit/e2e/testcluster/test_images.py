@@ -62,7 +62,8 @@ def test_layer_is_reproducible_lists_parents_first_and_sets_file_modes(tmp_path:
 
 
 def test_extended_image_keeps_the_layers_and_the_environment_of_its_base(tmp_path: Path) -> None:
-    base, target = tmp_path / "base.tar", tmp_path / "extended.tar"
+    base = tmp_path / "base.tar"
+    target = tmp_path / "extended.tar"
     oci.write_archive(base, "localhost/x:1", b"base", oci.ImageConfig(entrypoint=("/old",)))
     oci.extend_archive(base, target, "localhost/y:1", b"top", ("/new",))
     with tarfile.open(target) as opened:
@@ -84,9 +85,12 @@ def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> N
         (directory / digest).write_bytes(data)
         return {"digest": f"sha256:{digest}", "size": len(data)}
 
-    config, base, top = put(b"config"), put(b"base layer"), put(b"top layer")
+    config = put(b"config")
+    base = put(b"base layer")
+    top = put(b"top layer")
     (directory / "manifest.json").write_text(json.dumps({"schemaVersion": 2, "config": config, "layers": [base, top]}))
-    target, sent = tmp_path / "image.tar", tmp_path / "sent.tar"
+    target = tmp_path / "image.tar"
+    sent = tmp_path / "sent.tar"
     oci.archive_from_directory(directory, target, "localhost/x:1")
     with sent.open("wb") as stream:
         oci.copy_without(target, stream, {str(base["digest"])})
@@ -95,7 +99,8 @@ def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> N
         with tarfile.open(file) as opened:
             return {member.name: opened.extractfile(member).read() for member in opened}  # type: ignore[union-attr]
 
-    whole, reduced = content(target), content(sent)
+    whole = content(target)
+    reduced = content(sent)
     assert whole.items() >= reduced.items()
     assert [whole[name] for name in whole.keys() - reduced.keys()] == [b"base layer"]
     (entry,) = json.loads(whole["index.json"])["manifests"]
@@ -180,7 +185,8 @@ def pins(file: str) -> dict[str, str]:
 
 
 def test_runtime_lock_file_matches_tested_versions() -> None:
-    runtime, everything = pins("requirements.runtime.lock"), pins("requirements.lock")
+    runtime = pins("requirements.runtime.lock")
+    everything = pins("requirements.lock")
     assert runtime.items() <= everything.items(), "run `make lock`"
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     lines = project["dependencies"] + project["optional-dependencies"]["server"]

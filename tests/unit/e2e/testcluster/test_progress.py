@@ -29,7 +29,8 @@ class Terminal(io.StringIO):
 def test_estimate_comes_from_the_usual_duration_until_enough_work_is_counted() -> None:
     step = Step("build", began=100, expected=90, total=100, completed=1)
     assert step.status(110) == "about 1:20 left"
-    step.completed, step.detail = 25, "25 packages"
+    step.completed = 25
+    step.detail = "25 packages"
     assert step.status(150) == "about 2:30 left, 25 packages"
     overdue = Step("start", expected=90)
     assert (overdue.fraction(45), overdue.fraction(91), overdue.status(91)) == (0.5, None, "")
@@ -37,7 +38,8 @@ def test_estimate_comes_from_the_usual_duration_until_enough_work_is_counted() -
 
 def test_bars_are_drawn_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
-    terminal, file = Terminal(), io.StringIO()
+    terminal = Terminal()
+    file = io.StringIO()
     for out in (terminal, file):
         progress = Progress(out, ManualClock())
         with progress.step("outer", expected=599), progress.step("[inner]"):
@@ -48,7 +50,8 @@ def test_bars_are_drawn_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_failed_task_is_reported_at_once_and_raised_after_the_others_have_finished() -> None:
-    out, finished = io.StringIO(), []
+    out = io.StringIO()
+    finished = []
 
     def slow() -> None:
         end = time.monotonic() + 30

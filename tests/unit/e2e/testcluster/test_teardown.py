@@ -24,7 +24,9 @@ MOUNTS = mountinfo.parse("""\
 33 30 0:29 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw
 40 21 0:545 / /mnt rw shared:1 - fuse curve rw
 """)
-DISK, FUSE, OTHER = os.makedev(254, 0), os.makedev(0, 545), os.makedev(0, 77)
+DISK = os.makedev(254, 0)
+FUSE = os.makedev(0, 545)
+OTHER = os.makedev(0, 77)
 VOLUME = "/var/lib/curve/volumehost/volumes/1/mount/volume"
 
 
@@ -44,7 +46,8 @@ def test_mounted_device_numbers_match_st_dev() -> None:
 
 
 def test_loop_device_backed_by_cluster_file_is_owned() -> None:
-    mine, others = Loop(0, DISK, 5, 0, "/x"), Loop(1, DISK, 6, 0, VOLUME)
+    mine = Loop(0, DISK, 5, 0, "/x")
+    others = Loop(1, DISK, 6, 0, VOLUME)
     assert select_orphaned([mine, others], {(DISK, 5)}, {DISK}, set()) == [mine]
 
 
@@ -55,13 +58,15 @@ def test_loop_device_on_dead_nodes_file_system_is_owned() -> None:
 
 
 def test_orphan_loop_device_is_identified_by_name_and_missing_mount() -> None:
-    orphan, stranger = Loop(1, FUSE, 2, 0, VOLUME), Loop(2, OTHER, 2, 0, "/tmp/playground/volume")
+    orphan = Loop(1, FUSE, 2, 0, VOLUME)
+    stranger = Loop(2, OTHER, 2, 0, "/tmp/playground/volume")
     assert select_orphaned([orphan, stranger], set(), {DISK}, set()) == [orphan]
     assert select_orphaned([orphan, stranger], set(), {DISK, FUSE}, set()) == [], "a living node has it mounted"
 
 
 def test_stacked_loop_device_is_detached_first() -> None:
-    lower, upper = Loop(4, FUSE, 2, 0, VOLUME), Loop(9, OTHER, 7, os.makedev(7, 4), "/var/lib/kubelet/dev/x")
+    lower = Loop(4, FUSE, 2, 0, VOLUME)
+    upper = Loop(9, OTHER, 7, os.makedev(7, 4), "/var/lib/kubelet/dev/x")
     assert select_orphaned([lower, upper], set(), {DISK, OTHER}, set()) == [upper, lower]
 
 
@@ -101,7 +106,8 @@ def test_state_file_round_trips(tmp_path: Path) -> None:
 
 
 def test_reused_pid_is_not_mistaken_for_supervisor() -> None:
-    me, started = os.getpid(), start_time(os.getpid())
+    me = os.getpid()
+    started = start_time(os.getpid())
     assert started is not None
     assert State("/c", boot_id(), supervisor=(me, started)).supervisor_pid() == me
     assert State("/c", boot_id(), supervisor=(me, started - 1)).supervisor_pid() is None
@@ -146,7 +152,8 @@ def test_removing_cluster_data_keeps_logs(tmp_path: Path) -> None:
 
 
 def test_loop_on_dead_file_system_is_selected_only_if_just_the_stopped_nodes_had_it_mounted() -> None:
-    loop, itself = Loop(3, 0, 0, 0, "/volume"), os.makedev(loop_devices.LOOP_MAJOR, 3)
+    loop = Loop(3, 0, 0, 0, "/volume")
+    itself = os.makedev(loop_devices.LOOP_MAJOR, 3)
     assert select_orphaned([loop], set(), {DISK}, {DISK, itself}) == [loop]
     assert select_orphaned([loop], set(), {DISK, itself}, {DISK, itself}) == []
     assert select_orphaned([loop], set(), {DISK}, {DISK}) == []

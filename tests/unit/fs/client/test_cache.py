@@ -47,7 +47,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 def gets_of(mount: Any) -> list[tuple[str, int]]:
     """Return a list that records the name and length of every later object read."""
-    store, seen = mount.files.objects.stores.client(0), []
+    store = mount.files.objects.stores.client(0)
+    seen = []
     get = store.get
 
     async def counted(name: str, offset: int, length: int) -> Any:
@@ -82,8 +83,11 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(world: Any, seed: int) -> None:
-    rng, model, whole = random.Random(seed), bytearray(), 0
-    one, other = world.mount(1), world.mount(2)
+    rng = random.Random(seed)
+    model = bytearray()
+    whole = 0
+    one = world.mount(1)
+    other = world.mount(2)
     await one.open()
     for number in range(2, 100):
         await change(rng, world, one if rng.random() < 0.85 else other, model)
@@ -117,7 +121,8 @@ async def test_bulk_write_updates_a_cached_file_but_does_not_add_one(
 
 
 async def test_small_write_updates_a_cached_file_but_does_not_add_one(world: Any) -> None:
-    creator, mount = world.mount(1), world.mount(2)
+    creator = world.mount(1)
+    mount = world.mount(2)
     await creator.open()
     await creator.write(DATA)
     await creator.flush()
@@ -134,7 +139,8 @@ async def test_small_write_updates_a_cached_file_but_does_not_add_one(world: Any
 
 
 async def test_cache_is_reused_after_data_process_restart(world: Any) -> None:
-    writer, reader = world.mount(1), world.mount(2)
+    writer = world.mount(1)
+    reader = world.mount(2)
     await writer.open()
     for part in (slice(0, 100_000), slice(100_000, None)):
         await writer.write(DATA[part], part.start)
@@ -173,7 +179,9 @@ class Killed(BaseException):
 async def test_interrupted_cache_update_never_returns_wrong_data(
     world: Any, monkeypatch: pytest.MonkeyPatch, writes: int, end: BaseException
 ) -> None:
-    mount, write, left = world.mount(1), os.pwrite, iter(range(writes))
+    mount = world.mount(1)
+    write = os.pwrite
+    left = iter(range(writes))
     await mount.open()
     await mount.write(DATA, flags=os.O_DSYNC)
 
@@ -288,7 +296,9 @@ async def test_only_a_warm_up_adds_a_large_file_if_the_store_is_in_the_cluster(w
 
 async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world: Any) -> None:
     world.cache_size = 0
-    writer, reader, start = world.mount(1), world.mount(2), CHUNK_SIZE - 2 * OBJECT_SIZE
+    writer = world.mount(1)
+    reader = world.mount(2)
+    start = CHUNK_SIZE - 2 * OBJECT_SIZE
     for number in range(4):
         await writer.write(bytes([number]) * OBJECT_SIZE, start + number * OBJECT_SIZE, os.O_DSYNC)
     await reader.open()
@@ -305,7 +315,8 @@ async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world:
 
 
 async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: Any) -> None:
-    objects, data = world.mount(1).files.objects, random.Random(3).randbytes(OBJECT_SIZE)
+    objects = world.mount(1).files.objects
+    data = random.Random(3).randbytes(OBJECT_SIZE)
     file_slice = await objects.write(world.node, 0, OBJECT_SIZE, lambda offset, size: data[offset : offset + size])
     objects.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, evict_unread=True)
     first, second, small = [
@@ -318,8 +329,10 @@ async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: A
 
 
 async def test_stalled_disk_keeps_few_downloaded_objects_in_memory(tmp_path: Path) -> None:
-    cache, resume = DiskCache(tmp_path, CacheLimits(256 * MiB, 0), CacheOwner()), threading.Event()
-    inode, objects = Inode(7, 0, 0, 0, 1, 0, 0, 0, 128 * MiB, version=1), []
+    cache = DiskCache(tmp_path, CacheLimits(256 * MiB, 0), CacheOwner())
+    resume = threading.Event()
+    inode = Inode(7, 0, 0, 0, 1, 0, 0, 0, 128 * MiB, version=1)
+    objects = []
     stalled = cache._run_in_worker(resume.wait)
     try:
         for offset in range(0, inode.size, OBJECT_SIZE):
@@ -338,7 +351,8 @@ async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
-    mount, gates = world.mount(1), list[asyncio.Event]()
+    mount = world.mount(1)
+    gates = list[asyncio.Event]()
     store = mount.files.objects.stores.client(0)
     really = store.put
 
@@ -366,7 +380,8 @@ async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order
 
 async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
-    mount, written = world.mount(1), asyncio.Event()
+    mount = world.mount(1)
+    written = asyncio.Event()
     await mount.open()
     mount.calls.before = lambda command: written.wait() if isinstance(command, Write) else asyncio.sleep(0)
     for offset in range(0, 3 * PIECE_SIZE, PIECE_SIZE):
@@ -382,7 +397,8 @@ async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, mo
 
 
 async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
-    mount, late = world.mount(1), []
+    mount = world.mount(1)
+    late = []
     store = mount.files.objects.stores.client(0)
     really = store.put
 
@@ -410,11 +426,14 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
     monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 2)
     monkeypatch.setattr(object_io, "_MAX_UNBUFFERED_BYTES", PIECE_SIZE)
     monkeypatch.setattr(admission, "_FULL_COOLDOWN_SECONDS", 0)
-    rng, versions, full = random.Random(seed), [b""], False
+    rng = random.Random(seed)
+    versions = [b""]
+    full = False
 
     def start(generation: int) -> Any:
         made = world.mount(1, generation)
-        store, put = made.files.objects.stores.client(0), made.files.objects.stores.client(0).put
+        store = made.files.objects.stores.client(0)
+        put = made.files.objects.stores.client(0).put
 
         async def slow(_: object) -> None:
             await asyncio.sleep(rng.choice((0, 0, 0.002)))
@@ -431,7 +450,8 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
 
     async def read() -> None:
         while True:
-            oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE_SIZE
+            oldest = len(versions) - 1 - changing
+            offset = rng.randrange(8) * PIECE_SIZE
             data = await mount.files.read(world.node, offset, PIECE_SIZE, 0)
             allowed = [each[offset : offset + PIECE_SIZE] for each in versions[oldest:]]
             # A read that races with a write may contain parts of both versions.
@@ -442,12 +462,16 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
             await asyncio.sleep(0.001)
 
     for generation in range(1, 5):
-        mount, changing = start(generation), False
+        mount = start(generation)
+        changing = False
         await mount.open()
         reader = asyncio.create_task(read())
         for _ in range(25):
-            kind, offset, old = rng.random(), rng.randrange(6 * PIECE_SIZE), versions[-1]
-            data, full = rng.randbytes(rng.choice((1, 3000, PIECE_SIZE, 2 * PIECE_SIZE))), False
+            kind = rng.random()
+            offset = rng.randrange(6 * PIECE_SIZE)
+            old = versions[-1]
+            data = rng.randbytes(rng.choice((1, 3000, PIECE_SIZE, 2 * PIECE_SIZE)))
+            full = False
             # Only let synchronous writes fail, because staged ones would be dropped.
             if 0.6 <= kind < 0.9:
                 await mount.flush()
@@ -471,6 +495,7 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
             await reader
         mount.files.stop()
         await asyncio.sleep(0)
-    full, mount = False, start(9)
+    full = False
+    mount = start(9)
     await mount.flush()
     assert await mount.read() == versions[-1] == await world.mount(2).read()

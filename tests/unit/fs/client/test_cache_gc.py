@@ -56,8 +56,11 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
     Any version may be the current one, because a journal may have been lost.
     """
     monkeypatch.setattr(cached_file, "_PAGE", 8)
-    rng, directory = random.Random(seed), tmp_path / "cache"
-    first, contents, moments = DiskCache(directory, LIMITS, CacheOwner("one", 1)), [b""], [(b"", b"")]
+    rng = random.Random(seed)
+    directory = tmp_path / "cache"
+    first = DiskCache(directory, LIMITS, CacheOwner("one", 1))
+    contents = [b""]
+    moments = [(b"", b"")]
 
     async def write(cache: DiskCache, number: int, start: int, data: bytes) -> bytes:
         new = contents[number][:start].ljust(start, b"\0") + data + contents[number][start + len(data) :]
@@ -81,9 +84,11 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
             found = [moments[number if rng.random() < 0.8 else rng.randrange(len(moments))][kind] for _ in cuts]
             parts = [each[a:b].ljust(b - a, b"\0") for each, (a, b) in zip(found, itertools.pairwise(cuts))]  # noqa: B905
             (directory / name).write_bytes(b"".join(parts)[: len(found[-1])])
-        cache, content = DiskCache(directory, LIMITS, CacheOwner("one", mount)), contents[number]
+        cache = DiskCache(directory, LIMITS, CacheOwner("one", mount))
+        content = contents[number]
         if rng.random() < 0.3:
-            content, number = await write(cache, number, len(content) + 3, b"behind a hole"), number + 1
+            content = await write(cache, number, len(content) + 3, b"behind a hole")
+            number = number + 1
         inode = version(number, len(content))
         for start in range(0, len(content), PIECE_SIZE) if rng.random() < 0.5 else ():
             piece = await cache.read(inode, start, min(start + PIECE_SIZE, len(content)))
@@ -128,7 +133,8 @@ async def test_cached_version_from_lost_journal_is_not_confused_with_another_mou
     )
     cache = DiskCache(directory, LIMITS, CacheOwner("one", 3))
     if writes_first:
-        before, theirs = theirs, (await other.write(node, b"more")).inode
+        before = theirs
+        theirs = (await other.write(node, b"more")).inode
         theirs.size = len(DATA)
         await cache.on_written(before, theirs, [(0, 4)], lambda *_: b"more")
     assert await cache.read(theirs, PIECE_SIZE, 2 * PIECE_SIZE) is None
@@ -139,7 +145,9 @@ async def test_mount_does_not_update_cached_version_from_its_own_lost_journal(
     tmp_path: Path, knows_before: bool
 ) -> None:
     """This happens when a restarted data process finds the journal damaged."""
-    lost, real, after = version(1, len(DATA)), version(1, len(DATA)), version(2, len(DATA))
+    lost = version(1, len(DATA))
+    real = version(1, len(DATA))
+    after = version(2, len(DATA))
     lost.version_lease = 5
     await DiskCache(tmp_path, LIMITS, CacheOwner("one", 1)).on_written(
         None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n]
@@ -175,7 +183,8 @@ def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Pat
 
 
 async def test_file_that_is_read_at_once_is_counted_and_reused_by_the_next_mount(tmp_path: Path) -> None:
-    inode, cache = version(1, len(DATA)), DiskCache(tmp_path, LIMITS, CacheOwner("one", 1))
+    inode = version(1, len(DATA))
+    cache = DiskCache(tmp_path, LIMITS, CacheOwner("one", 1))
     await cache.fill_and_wait(inode, 0, DATA)
     assert cache.used == sum(512 * each.stat().st_blocks for each in tmp_path.iterdir())
     assert await DiskCache(tmp_path, LIMITS, CacheOwner("one", 2)).read(inode, 0, inode.size) == DATA

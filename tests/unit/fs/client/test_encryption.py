@@ -37,7 +37,8 @@ def flipped(data: bytes, position: int) -> bytes:
 
 @pytest.mark.parametrize("length", [1, ENCRYPTION_UNIT, 2 * ENCRYPTION_UNIT + 5])
 def test_slice_has_the_documented_format(length: int) -> None:
-    data, message = secret(length), CIPHER.new_message(SLICE)
+    data = secret(length)
+    message = CIPHER.new_message(SLICE)
     # This is HKDF as RFC 5869 defines it for one block of output.
     key = hmac.digest(hmac.digest(message.salt, KEY, "sha256"), b"curve slice\x01", "sha256")
     expected = b""
@@ -54,7 +55,8 @@ def test_slice_has_the_documented_format(length: int) -> None:
 
 
 def test_units_cannot_be_changed_moved_dropped_or_used_for_another_purpose() -> None:
-    length, message = 2 * ENCRYPTION_UNIT, CIPHER.new_message(SLICE)
+    length = 2 * ENCRYPTION_UNIT
+    message = CIPHER.new_message(SLICE)
     units = message.encrypt(bytes(length))
     first, second = units[:STORED_UNIT], units[STORED_UNIT:]
     assert CIPHER.existing_message(message.salt, SLICE).decrypt(second, ENCRYPTION_UNIT, ENCRYPTION_UNIT) == bytes(
@@ -68,12 +70,14 @@ def test_units_cannot_be_changed_moved_dropped_or_used_for_another_purpose() -> 
 
 
 def test_staging_file_matches_a_model_in_the_next_process_too(tmp_path: Path) -> None:
-    rng, model = random.Random(1), bytearray(secret(200_000))
+    rng = random.Random(1)
+    model = bytearray(secret(200_000))
     file = staging.open_staging_file(tmp_path, 7, 1, CIPHER)
     file.write(0, memoryview(bytes(model)), 1)
     for _ in range(30):
         length = rng.choice((1, 4096, ENCRYPTION_UNIT, rng.randrange(1, 70_000)))
-        start, data = rng.randrange(len(model) - length), secret(length) if length % 2 else rng.randbytes(length)
+        start = rng.randrange(len(model) - length)
+        data = secret(length) if length % 2 else rng.randbytes(length)
         file.write(start, memoryview(data), 1)
         model[start : start + length] = data
     file.mark_committed(10)
@@ -92,7 +96,8 @@ def test_staging_file_matches_a_model_in_the_next_process_too(tmp_path: Path) ->
 
 
 def test_changed_staging_file_is_never_read(tmp_path: Path) -> None:
-    file, path = staging.open_staging_file(tmp_path, 7, 1, CIPHER), tmp_path / "7.1"
+    file = staging.open_staging_file(tmp_path, 7, 1, CIPHER)
+    path = tmp_path / "7.1"
     file.write(0, memoryview(secret(100)), 1)
     (tmp_path / "8.1").write_bytes(path.read_bytes())
     path.write_bytes(flipped(path.read_bytes(), 60))
@@ -119,7 +124,8 @@ async def write(cache: DiskCache, number: int, old: bytes, start: int, data: byt
 
 @pytest.mark.parametrize("cipher", [None, CIPHER], ids=["plain", "encrypted"])
 async def test_cache_follows_writes_and_serves_the_next_mount(tmp_path: Path, cipher: FileCipher | None) -> None:
-    rng, cache = random.Random(2), open_cache(tmp_path, 1, cipher)
+    rng = random.Random(2)
+    cache = open_cache(tmp_path, 1, cipher)
     content = await write(cache, 0, b"", 0, secret(PIECE_SIZE + 100))
     for number in range(1, 30):
         start = rng.choice((rng.randrange(len(content)), len(content), len(content) + 1000))
@@ -134,11 +140,14 @@ async def test_cache_follows_writes_and_serves_the_next_mount(tmp_path: Path, ci
 
 
 async def test_outdated_changed_or_moved_pieces_are_cache_misses(tmp_path: Path) -> None:
-    cache, path, size = open_cache(tmp_path, 1), tmp_path / "7", 2 * PIECE_SIZE
+    cache = open_cache(tmp_path, 1)
+    path = tmp_path / "7"
+    size = 2 * PIECE_SIZE
     content = await write(cache, 0, b"", 0, secret(size))
     outdated = path.read_bytes()
     content = await write(cache, 1, content, 0, b"new")
-    current, half = path.read_bytes(), len(outdated) // 2
+    current = path.read_bytes()
+    half = len(outdated) // 2
     for stored in (outdated, flipped(current, 2), flipped(current, 100), current[half:] + current[:half], current[:-1]):
         path.write_bytes(stored)
         assert await cache.read(version(2, size), 0, size) is None

@@ -62,7 +62,8 @@ async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_suc
         Mock(report=(await each._handle({"op": "ping"}))[0], wait_or_kill=AsyncMock(), call=AsyncMock(return_value={}))
         for each in (process(tmp_path, standby=True), serving)
     ]
-    config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
+    config = VolumeHostConfig(root=tmp_path, node="node")
+    state = MountState(1, "shared", "/mnt", served=True)
     mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Mock())
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()

@@ -26,7 +26,8 @@ async def describe(mount: Any, ino: int) -> tuple[int, int]:
 
 
 async def test_file_has_no_holes_while_it_can_be_mapped_for_writing(world: Any) -> None:
-    mount, invalidated = world.mount(1), list[int]()
+    mount = world.mount(1)
+    invalidated = list[int]()
     await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, size=MiB))
     await mount.open(os.O_RDONLY)
     await mount.open(os.O_WRONLY)
@@ -49,7 +50,8 @@ async def test_file_has_no_holes_while_it_can_be_mapped_for_writing(world: Any) 
 @pytest.mark.parametrize("opened_before", [False, True])
 async def test_full_quota_admits_exactly_the_writes_into_preallocated_space(world: Any, opened_before: bool) -> None:
     world.apply(RequestHeader(1, 1, 0), SetQuota(64 * KiB, None))
-    one, other = world.mount(1), world.mount(2)
+    one = world.mount(1)
+    other = world.mount(2)
     await one.files.flush_and_execute(0, SetAttributes(world.node, 1, size=256 * KiB))
     handle = await other.open() if opened_before else 0
     await one.requests.fallocate(REQUEST, world.node, 0, 0, 64 * KiB, abi.Fallocate.KEEP_SIZE)

@@ -27,7 +27,9 @@ from curve_storage.fuse import abi, threads
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
 
-DIRECTORY, FILE, THREAD = 5, 7, 100
+DIRECTORY = 5
+FILE = 7
+THREAD = 100
 
 
 def inode(xattr_list_size: int = 0, mode: int = 0o100644) -> Inode:
@@ -120,7 +122,8 @@ async def test_invalidation_waits_until_the_thread_has_processed_its_reply(
     mount: Mount, runnable_seconds: float, cpu_share: float, seconds: float
 ) -> None:
     mount.look_up()
-    mount.runnable_until, mount.cpu_share = mount.clock.monotonic() + runnable_seconds, cpu_share
+    mount.runnable_until = mount.clock.monotonic() + runnable_seconds
+    mount.cpu_share = cpu_share
     assert await mount.seconds_to_invalidate() == pytest.approx(seconds, abs=0.06)
     assert mount.notified == [FILE, (DIRECTORY, b"file")]
 
@@ -165,7 +168,8 @@ async def test_name_is_expired_although_a_listing_has_shown_its_new_inode(mount:
 
 async def test_names_that_wait_for_a_directory_lock_do_not_block_its_holder(world: Any) -> None:
     """A lookup or a listing drops stale pages while it holds the lock."""
-    files, unlocked = world.mount(1).files, threading.Event()
+    files = world.mount(1).files
+    unlocked = threading.Event()
     files.kernel.expire_names = lambda _: unlocked.wait()
     expiring = [asyncio.create_task(files.expire_names([])) for _ in range(40)]
     try:
@@ -240,7 +244,8 @@ async def test_mount_acknowledges_invalidations_and_stops_polling_when_idle(moun
 
 @pytest.mark.parametrize("event", ["timeout", "invalidation", "own change", "newer reply"])
 async def test_absence_of_extended_attributes_is_cached_until(mount: Mount, event: str) -> None:
-    cache, since = mount.cache, mount.begin()
+    cache = mount.cache
+    since = mount.begin()
     cache.cache_attributes(inode(), since)
     assert cache.has_no_xattrs(FILE) and not cache.has_no_xattrs(DIRECTORY)
     if event == "timeout":
@@ -258,7 +263,8 @@ async def test_absence_of_extended_attributes_is_cached_until(mount: Mount, even
 @pytest.mark.parametrize("how", ["LOOKUP", "GETATTR", "SETATTR", "LINK", "CREATE"])
 async def test_mode_of_an_inode_with_an_acl_never_comes_without_it(world: Any, how: str) -> None:
     """With an ACL, the group bits of the mode are its mask. Without the ACL they would admit the whole group."""
-    requests, node = world.mount(1).requests, world.node
+    requests = world.mount(1).requests
+    node = world.node
     requests._cache._now = lambda: 1.0
 
     async def ask(opcode: Opcode, node: int, body: bytes) -> Any:
@@ -278,7 +284,8 @@ async def test_mode_of_an_inode_with_an_acl_never_comes_without_it(world: Any, h
 
 
 async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_cached(world: Any) -> None:
-    reader, writer = world.mount(1), world.mount(2)
+    reader = world.mount(1)
+    writer = world.mount(2)
     reader.requests._cache._now = lambda: 1.0
 
     async def getattr_timeout() -> int:

@@ -48,7 +48,8 @@ from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
 
 async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_other_mounts(mount: Mount) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     one.link.up.clear()
     nodes = [await one.make(work, b"%03d" % number) for number in range(100)]
@@ -62,7 +63,8 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
 
 @pytest.mark.parametrize("rejected", [False, True])
 async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount, world: Any, rejected: bool) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     kept = await one.make(work, b"kept")
     await one.behind.sync(work)
@@ -102,7 +104,8 @@ async def test_restarted_data_process_replays_journal_once_and_repeats_its_repli
 async def test_restarted_data_process_never_replies_from_rejected_journal_entries(
     mount: Mount, world: Any, refused_before_crash: bool
 ) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     applied, refused = (CreateInode(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
     first = await one.do(work, applied, unique=5000)
@@ -140,7 +143,8 @@ async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: A
 
 
 async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     one.link.up.clear()
     node = await one.make(work, b"late")
@@ -152,7 +156,8 @@ async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: M
 
 
 async def test_a_journal_beyond_the_time_limit_is_refused(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     await one.behind.execute(ROOT_INO, RenewSession(limit=60_000))
     work = await one.busy_in(b"a")
     one.link.up.clear()
@@ -169,9 +174,11 @@ async def test_a_journal_beyond_the_time_limit_is_refused(mount: Mount, world: A
 async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
     mount: Mount, world: Any, killed: bool
 ) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
-    apart, file = await one.make(work, b"apart", DIRECTORY), await one.make(work, b"file")
+    apart = await one.make(work, b"apart", DIRECTORY)
+    file = await one.make(work, b"file")
     await one.behind.sync(work)
     one.link.up.clear()
     await one.make(apart, b"nobody has met this directory")
@@ -194,7 +201,8 @@ async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
 
 
 async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
     work = await one.busy_in(b"a")
     one.link.up.clear()
     making = asyncio.create_task(other.make(work, b"once"))
@@ -211,7 +219,8 @@ async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: M
 
 async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, world: Any) -> None:
     world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 300))
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     tree = (await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
 
     async def fill(client: Client, work: int) -> None:
@@ -226,7 +235,8 @@ async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, wo
 
 
 async def test_locked_file_is_not_leased(mount: Mount) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
     await one.do(file, SetLock(file, FileLock(1, 1, 0, 9, True)))
@@ -237,7 +247,8 @@ async def test_locked_file_is_not_leased(mount: Mount) -> None:
 
 
 async def test_series_of_removals_leases_the_following_files_unless_they_are_locked(mount: Mount, world: Any) -> None:
-    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2)
+    one = await _mount_with_frozen_policy_clock(mount)
+    other = await mount(2)
     work = await other.busy_in(b"a")
     files = [await other.make(work, b"%d" % number) for number in range(40)]
     await other.do(files[12], SetLock(files[12], FileLock(2, 1, 0, 9, True)))
@@ -253,7 +264,8 @@ async def test_series_of_removals_leases_the_following_files_unless_they_are_loc
 
 
 async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mount, world: Any) -> None:
-    one, late = await mount(1), await mount(2)
+    one = await mount(1)
+    late = await mount(2)
     await late.behind.execute(ROOT_INO, RenewSession(limit=3_600_000))
     work = await late.busy_in(b"a")
     kept, *_ = [await late.make(work, b"%d" % number) for number in range(8)]
@@ -293,7 +305,8 @@ async def _mount_with_frozen_policy_clock(mount: Mount) -> Client:
 
 
 async def test_removing_a_tree_leases_many_directories_with_one_command(mount: Mount) -> None:
-    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    one = await _mount_with_frozen_policy_clock(mount)
+    other = await mount(2, take_leases=False)
     top = await other.make(ROOT_INO, b"top", DIRECTORY)
     await _create_tree(other, top, 100)
     await _remove_contents(one, top)
@@ -302,7 +315,8 @@ async def test_removing_a_tree_leases_many_directories_with_one_command(mount: M
 
 
 async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: Any) -> None:
-    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    one = await _mount_with_frozen_policy_clock(mount)
+    other = await mount(2, take_leases=False)
     top = await other.make(ROOT_INO, b"top", DIRECTORY)
     (kept,) = await _create_tree(other, top, 1)
     for number in range(20):
@@ -314,7 +328,8 @@ async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: A
 
 
 async def test_removing_directories_in_the_root_leases_no_quota_directory(mount: Mount, world: Any) -> None:
-    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    one = await _mount_with_frozen_policy_clock(mount)
+    other = await mount(2, take_leases=False)
     world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
     claim = (await other.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
     for number in range(20):
@@ -326,7 +341,8 @@ async def test_removing_directories_in_the_root_leases_no_quota_directory(mount:
 
 
 async def test_removing_a_tree_leases_no_neighboring_tree(mount: Mount, world: Any) -> None:
-    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    one = await _mount_with_frozen_policy_clock(mount)
+    other = await mount(2, take_leases=False)
     neighbor, top = [await other.make(ROOT_INO, name, DIRECTORY) for name in (b"neighbor", b"top")]
     await _create_tree(other, top, 5)
     await _remove_contents(one, top)
@@ -347,7 +363,8 @@ def test_recall_stops_leasing_subdirectories_ahead_until_the_next_series() -> No
 
 
 async def test_leasing_ahead_does_not_wait_for_a_read_lease(mount: Mount) -> None:
-    one, reader = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    reader = await mount(2, take_leases=False)
     top = await reader.make(ROOT_INO, b"top", DIRECTORY)
     *_, last = [await reader.make(top, b"%d" % number) for number in range(1 << READ_RANGE_BITS)]
     await reader.do(last, AcquireReadLease(0, 0, [read_range_of(last)]))
@@ -399,7 +416,8 @@ async def test_command_that_needs_metaserver_is_not_starved_by_leased_changes(mo
 
 async def test_directory_rename_within_quota_directory_needs_no_lease_on_root(mount: Mount, world: Any) -> None:
     world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     tree = (await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
     work = await one.busy_in(b"a", tree)
     into = await one.make(work, b"into", DIRECTORY)
@@ -416,7 +434,8 @@ async def test_directory_rename_within_quota_directory_needs_no_lease_on_root(mo
 
 
 async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
     shared = await other.make(ROOT_INO, b"shared", DIRECTORY)
     work = await one.busy_in(b"a")
     for name in (b"first", b"second"):
@@ -429,7 +448,8 @@ async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mo
 
 
 async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
     fresh = await other.make(ROOT_INO, b"fresh", DIRECTORY)
     work = await one.busy_in(b"a")
     (lease,), now = one.behind._leases, one.behind.clock.monotonic()
@@ -448,8 +468,10 @@ async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mou
 
 async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: Mount, world: Any) -> None:
     """The journal is rejected because another mount has used one of its inode numbers."""
-    one, other = await mount(1), await mount(2)
-    work, elsewhere = await one.busy_in(b"a"), await other.busy_in(b"b")
+    one = await mount(1)
+    other = await mount(2)
+    work = await one.busy_in(b"a")
+    elsewhere = await other.busy_in(b"b")
     await one.make(work, b"sent")
     await one.behind.sync(work)
     one.link.up.clear()
@@ -464,7 +486,8 @@ async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: M
 
 
 async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
     outside = await other.make(ROOT_INO, b"outside", DIRECTORY)
     await other.make(outside, b"moved")
     work = await one.busy_in(b"a")
@@ -482,7 +505,8 @@ async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: 
 
 
 async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
     await one.behind.sync(work)
@@ -510,7 +534,8 @@ async def test_fsync_fails_if_metaserver_does_not_know_the_lease(mount: Mount) -
 
 async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
     """Return a disconnected mount with an unsent write, a second mount that has since written, and the inode."""
-    one, other = await mount(1), await mount(2)
+    one = await mount(1)
+    other = await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
     await one.behind.sync(work)
@@ -568,7 +593,8 @@ async def test_negative_lookups_count_toward_lease_memory(mount: Mount, monkeypa
 
 @pytest.mark.parametrize("count", [5, MAX_PAGE_ITEMS, MAX_PAGE_ITEMS + 1])
 async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_memory(mount: Mount, count: int) -> None:
-    one, other = await mount(1), await mount(2, take_leases=False)
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
     await one.busy_in(b"a")
     old = await other.make(ROOT_INO, b"old", DIRECTORY)
     names = [b"%d" % number for number in range(count)]
@@ -613,7 +639,8 @@ async def test_lost_write_is_reported_to_every_handle_that_was_open(mount: Mount
         return FilesystemOperations(files)
 
     one, _, file = await _overtaken(mount, world)
-    requests, request = served(one), Request(0, False, 0, 0, 0)
+    requests = served(one)
+    request = Request(0, False, 0, 0, 0)
     handles = [(await requests._files.open(unique, file, os.O_RDWR))[0] for unique in (1, 2)]
     one.link.up.set()
     await one.behind.release_leases()
@@ -629,7 +656,8 @@ async def test_lost_write_is_reported_to_every_handle_that_was_open(mount: Mount
 
 
 async def test_command_waiting_for_disk_space_does_not_pin_cached_replies(mount: Mount, world: Any) -> None:
-    one, space = await mount(1, take_leases=False), asyncio.Event()
+    one = await mount(1, take_leases=False)
+    space = asyncio.Event()
     call = one.link.call
 
     async def disk_full(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:

@@ -65,7 +65,9 @@ async def _described(client: Client, node: int) -> Any:
 @pytest.mark.parametrize("seed", range(6))
 async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount, seed: int) -> None:
     """With even seeds another mount makes every tenth change. The cooldown after a lease recall is disabled."""
-    holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
+    holder = await mount(1)
+    rival = await mount(2)
+    plain = await mount(3, take_leases=False)
     for client in (holder, rival):
         client.behind._policy.should_acquire = lambda *_: True
     tops = [await plain.make(ROOT_INO, name, DIRECTORY) for name in (b"behind", b"in step")]
@@ -84,7 +86,8 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
 ) -> None:
     """As long as no lease expires, no journal is rejected and the quota holds."""
     world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 2000, 40))
-    rng, clients = random.Random(seed), {}
+    rng = random.Random(seed)
+    clients = {}
 
     async def work(client: Client, top: int) -> None:
         for _ in range(15):

@@ -33,7 +33,9 @@ class Locker:
     """A mount that has the file open. `sent` has the commands that it has sent."""
 
     def __init__(self, world: Any, session: int, generation: int = 1, handle: int = 0) -> None:
-        self.mount, self.ino, self.handle = world.mount(session, generation), world.node, handle
+        self.mount = world.mount(session, generation)
+        self.ino = world.node
+        self.handle = handle
         self.sent: list[Command] = []
         self.mount.calls.before = self._record
 
@@ -90,7 +92,8 @@ async def test_delegated_locks_exclude_each_other_without_commands(busy: Locker)
 async def test_other_mount_waits_for_the_delegation_and_then_sees_its_locks(world: Any, busy: Locker) -> None:
     await busy.lock(byte(0))
     other = Locker(world, 2)
-    free, taken = asyncio.create_task(other.lock(byte(1))), asyncio.create_task(other.lock(byte(0)))
+    free = asyncio.create_task(other.lock(byte(1)))
+    taken = asyncio.create_task(other.lock(byte(0)))
     tested = asyncio.create_task(other.mount.locking.find_conflict(world.node, byte(0)))
     await other.wait_until_sent(RecallLocks)
     await asyncio.sleep(0.02)
@@ -108,8 +111,10 @@ async def test_other_mount_waits_for_the_delegation_and_then_sees_its_locks(worl
 
 @pytest.mark.parametrize("is_flock", [False, True])
 async def test_non_blocking_calls_do_not_wait_for_a_failed_node(world: Any, busy: Locker, is_flock: bool) -> None:
-    other, lock = Locker(world, 2), replace(byte(0), is_flock=is_flock)
-    locking, handle = other.mount.locking, await other.mount.open()
+    other = Locker(world, 2)
+    lock = replace(byte(0), is_flock=is_flock)
+    locking = other.mount.locking
+    handle = await other.mount.open()
     blocking = asyncio.create_task(locking.acquire_blocking(world.node, handle, lock))
     # All calls together wait only once.
     async with asyncio.timeout(5):
@@ -131,7 +136,8 @@ async def test_delegation_ends_by_itself(world: Any, monkeypatch: pytest.MonkeyP
 
 
 async def test_locks_are_not_delegated_while_another_mount_has_one(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    one, other = Locker(world, 1), Locker(world, 2)
+    one = Locker(world, 1)
+    other = Locker(world, 2)
     await other.lock(byte(0))
     monkeypatch.setattr(lock_delegations, "MIN_REQUESTS_PER_SECOND", 1)
     await one.be_busy()
@@ -166,7 +172,8 @@ async def test_last_close_returns_the_delegation(world: Any, busy: Locker) -> No
 async def test_next_data_process_keeps_the_delegated_locks(world: Any, busy: Locker) -> None:
     await busy.lock(byte(0))
     busy.mount.files.stop()
-    successor, other = Locker(world, 1, 2, busy.handle), Locker(world, 2)
+    successor = Locker(world, 1, 2, busy.handle)
+    other = Locker(world, 2)
     with pytest.raises(BlockingIOError):
         await other.lock(byte(0))
     await successor.unlock(byte(0))
@@ -178,7 +185,8 @@ async def test_next_data_process_keeps_the_delegated_locks(world: Any, busy: Loc
 @pytest.mark.parametrize("fault", ["node fails", "never returned", "corrupt state", "missing state"])
 async def test_lost_delegation_frees_the_file_and_fences_its_writes(world: Any, busy: Locker, fault: str) -> None:
     await busy.lock(byte(0))
-    holder, other = busy, Locker(world, 2)
+    holder = busy
+    other = Locker(world, 2)
     if fault.endswith("state"):
         busy.mount.files.stop()
         (path,) = (world.folder / "mount1" / "locks").iterdir()

@@ -68,9 +68,11 @@ async def test_read_ahead_is_freed_although_the_file_stays_open(
 
 @pytest.mark.parametrize("removal", [None, "unlink", "rename"])
 async def test_only_a_deleted_file_is_forgotten_when_the_kernel_drops_it(world: Any, removal: str | None) -> None:
-    mount, name = world.mount(1), memoryview(b"file")
+    mount = world.mount(1)
+    name = memoryview(b"file")
     await mount.requests._lookup(new_request(world), ROOT_INO, name)
-    handle, before = await mount.open(), await mount.files.files[world.node].content.refresh()
+    handle = await mount.open()
+    before = await mount.files.files[world.node].content.refresh()
     await mount.write(b"data", handle=handle)
     await mount.release(handle)
     if removal == "unlink":

@@ -23,7 +23,8 @@ from curve_storage.volumehost.fs import mount_state
 
 @pytest.mark.parametrize("seed", range(5))
 def test_latest_overlapping_extent_wins(seed: int) -> None:
-    rng, model = random.Random(seed), [0] * 60
+    rng = random.Random(seed)
+    model = [0] * 60
     extents: ExtentMap[int] = ExtentMap()
     for number in range(1, 40):
         start = rng.randrange(55)
@@ -85,8 +86,10 @@ def test_bit_flip_in_any_byte_of_a_recovered_staging_file_is_detected(tmp_path: 
     ids=["aligned", "unaligned", "overwritten", "more than IOV_MAX", "backwards"],
 )
 def test_upload_reads_staged_data_and_detects_its_corruption(tmp_path: Path, writes: list[tuple[int, int]]) -> None:
-    rng, stage = random.Random(1), staging.StagingFile(tmp_path, 7, 1)
-    content, ends = bytearray(max(offset + length for offset, length in writes)), []
+    rng = random.Random(1)
+    stage = staging.StagingFile(tmp_path, 7, 1)
+    content = bytearray(max(offset + length for offset, length in writes))
+    ends = []
     for offset, length in writes:
         content[offset : offset + length] = data = rng.randbytes(length)
         stage.write(offset, memoryview(data), 1)
@@ -157,7 +160,8 @@ def _write_journal(directory: Path, name: str) -> Journal:
 
 def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) -> None:
     journal = _write_journal(tmp_path / "a", "0.1")
-    data, size = journal.path.read_bytes(), journal.size // 3
+    data = journal.path.read_bytes()
+    size = journal.size // 3
     others = [_write_journal(tmp_path / "a", "0.2"), _write_journal(tmp_path / "b", "0.1")]
     for rest in (data[2 * size :], data[:size], *(each.path.read_bytes()[size:] for each in others)):
         journal.path.write_bytes(data[:size] + rest)

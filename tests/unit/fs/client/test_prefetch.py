@@ -11,8 +11,11 @@ from tests.unit.fs.client.test_cache import gets_of
 
 
 async def test_small_files_are_prefetched_only_while_they_are_read(world: Any) -> None:
-    mount, size = world.mount(1), 4 * PIECE_SIZE
-    objects, gets, burst = mount.files.objects, gets_of(mount), MAX_PREFETCH_BUDGET // size
+    mount = world.mount(1)
+    size = 4 * PIECE_SIZE
+    objects = mount.files.objects
+    gets = gets_of(mount)
+    burst = MAX_PREFETCH_BUDGET // size
     slices = [await objects.write(world.node, 0, size, lambda _, length: bytes(length)) for _ in range(2 * burst)]
 
     async def count_prefetched(*, read: bool) -> int:

@@ -70,7 +70,8 @@ async def test_lost_lock_state_is_cleared_when_two_handles_close_concurrently(wo
 
 
 async def test_delayed_release_does_not_drop_later_lock(world: Any) -> None:
-    one, other = world.mount(1), world.mount(2)
+    one = world.mount(1)
+    other = world.mount(2)
     old = await one.open()
     await one.lock(old, exclusive=False)
 
@@ -91,10 +92,12 @@ async def test_delayed_release_does_not_drop_later_lock(world: Any) -> None:
 
 async def test_locks_waiting_for_read_do_not_exhaust_object_store_threads(world: Any) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
-    writer, reader = world.mount(1), world.mount(2)
+    writer = world.mount(1)
+    reader = world.mount(2)
     handles = [await reader.open() for _ in range(2)]
     await writer.write(b"x" * 2 * INLINE_LIMIT, flags=os.O_DSYNC)
-    answered, blocked = threading.Event(), threading.Event()
+    answered = threading.Event()
+    blocked = threading.Event()
     # The kernel blocks like this while a page is being read.
     reader.files.kernel.invalidate_pages = lambda _: (blocked.set(), answered.wait())
     locks = asyncio.gather(*(reader.lock(handle, exclusive=False) for handle in handles))
@@ -107,7 +110,8 @@ async def test_locks_waiting_for_read_do_not_exhaust_object_store_threads(world:
 
 
 async def test_read_on_append_handle_sees_appends_of_other_mounts(world: Any) -> None:
-    one, other = world.mount(1), world.mount(2)
+    one = world.mount(1)
+    other = world.mount(2)
     await one.open(os.O_RDWR | os.O_APPEND)
     await one.write(b"one", flags=os.O_APPEND)
     assert await one.read(os.O_APPEND) == b"one"
@@ -117,7 +121,8 @@ async def test_read_on_append_handle_sees_appends_of_other_mounts(world: Any) ->
 
 @pytest.mark.parametrize("size", [3, 2 * INLINE_LIMIT])
 async def test_restarted_data_process_does_not_repeat_committed_write(world: Any, size: int) -> None:
-    first, other = world.mount(1), world.mount(2)
+    first = world.mount(1)
+    other = world.mount(2)
     await first.open()
     await first.write(b"a" * size)
     first.calls.after = killed
@@ -133,7 +138,9 @@ async def test_restarted_data_process_does_not_repeat_committed_write(world: Any
 async def test_flush_failing_on_full_store_leaves_no_objects(world: Any) -> None:
     mount = world.mount(1)
     store = mount.files.objects.stores.client(0)
-    put, stored, both_stored = store.put, [], asyncio.Event()
+    put = store.put
+    stored = []
+    both_stored = asyncio.Event()
 
     async def room_for_two(name: str, data: bytes) -> None:
         if len(data) == 7:
@@ -159,7 +166,8 @@ async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, si
     def write(mount: Any) -> asyncio.Task[None]:
         return asyncio.create_task(mount.files.write(1000, world.node, 0, memoryview(b"a" * size), os.O_DSYNC))
 
-    first, other = world.mount(1), world.mount(2)
+    first = world.mount(1)
+    other = world.mount(2)
     await first.open()
     if not answer_seen:
         first.calls.after = killed
@@ -174,8 +182,10 @@ async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, si
 
 @pytest.mark.parametrize("slow", [SetLock, CloseLocks])
 async def test_lock_taken_during_concurrent_close_can_be_released(world: Any, slow: type) -> None:
-    one, other = world.mount(1), world.mount(2)
-    handle, lock = await one.open(), FileLock(0, 7, 0, 9, True, False)
+    one = world.mount(1)
+    other = world.mount(2)
+    handle = await one.open()
+    lock = FileLock(0, 7, 0, 9, True, False)
     await one.locking.acquire(world.node, handle, lock)
 
     async def held_up(command: Command) -> None:
@@ -190,8 +200,10 @@ async def test_lock_taken_during_concurrent_close_can_be_released(world: Any, sl
 @pytest.mark.parametrize("kind", [fcntl.F_UNLCK, fcntl.F_WRLCK], ids=["unlock", "conversion"])
 async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int) -> None:
     """Without LOCK_NB, flock(2) arrives as an interruptible request even when it unlocks."""
-    one, other = world.mount(1), world.mount(2)
-    handle, others = await one.open(), await other.open()
+    one = world.mount(1)
+    other = world.mount(2)
+    handle = await one.open()
+    others = await other.open()
     await one.lock(handle, exclusive=False)
     await other.lock(others, exclusive=False)
     await one.write(b"x" * 2 * INLINE_LIMIT)
@@ -215,10 +227,14 @@ async def test_waiters_for_locks_share_a_limited_rate_of_checks(
     world: Any, files: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locks, "_PROMPT_POLLS", 0)
-    one, other, checks = world.mount(1), world.mount(2), []
-    find_conflict, loop = one.locking.find_conflict, asyncio.get_running_loop()
+    one = world.mount(1)
+    other = world.mount(2)
+    checks = []
+    find_conflict = one.locking.find_conflict
+    loop = asyncio.get_running_loop()
     monkeypatch.setattr(one.locking, "find_conflict", lambda *given: checks.append(given) or find_conflict(*given))
-    held, inodes = FileLock(0, 1, 0, MAX_INT64, True, True), []
+    held = FileLock(0, 1, 0, MAX_INT64, True, True)
+    inodes = []
     for number in range(files + 1):
         create = CreateInode(ROOT_INO, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)
         inodes.append((await other.files.metadata.execute(ROOT_INO, create)).inode.ino)

@@ -95,7 +95,10 @@ class Scene:
     """The quota directory `top` with small files in `directory`, a mount that caches, and one that does not."""
 
     def __init__(self, world: Any, reader: Client, writer: Client, trees: Trees) -> None:
-        self.world, self.reader, self.writer, self.trees = world, reader, writer, trees
+        self.world = world
+        self.reader = reader
+        self.writer = writer
+        self.trees = trees
         self.cache = reader.behind.read_cache
         self.top = self.directory = 0
         self.files: list[int] = []
@@ -140,7 +143,8 @@ async def scene(clock: SimpleNamespace, mount: Mount, world: Any) -> Scene:
     worker = Maintenance(world, 1000)
     # The worker needs a link that delivers its recalls.
     worker.metadata.calls = (await mount(9)).link
-    worker.metadata._stall, worker.metadata.on_own_lease = StallMonitor(SystemClock(), "test"), None
+    worker.metadata._stall = StallMonitor(SystemClock(), "test")
+    worker.metadata.on_own_lease = None
     await worker.do(RenewMaintenance())
     made = Scene(world, await mount(2), await mount(3, take_leases=False), Trees(worker))
     await made.trees.claim("a")
@@ -156,7 +160,8 @@ async def scene(clock: SimpleNamespace, mount: Mount, world: Any) -> Scene:
 
 async def test_walk_of_a_cached_tree_sends_no_requests(scene: Scene) -> None:
     await scene.fill_cache()
-    hits, misses = scene.cache.hits, scene.cache.misses
+    hits = scene.cache.hits
+    misses = scene.cache.misses
     scene.reader.link.up.clear()
     assert await asyncio.wait_for(walk(scene.reader, scene.top), 5) == await walk(scene.writer, scene.top)
     assert scene.cache.hits >= hits + 3 * FILES and scene.cache.misses == misses > 0
@@ -195,7 +200,8 @@ async def test_root_directory_is_not_cached(scene: Scene) -> None:
 async def test_reply_that_was_sent_before_the_lease_began_is_not_cached(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    call, deliver = scene.reader.link.call, asyncio.Event()
+    call = scene.reader.link.call
+    deliver = asyncio.Event()
 
     async def delay_one_reply(*arguments: Any, **named: Any) -> Any:
         monkeypatch.setattr(scene.reader.link, "call", call)
@@ -236,7 +242,8 @@ CHANGES: dict[str, Change] = {
 @pytest.mark.parametrize("own", [False, True], ids=["another mount", "the reader"])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_change_is_visible_to_the_reader_as_soon_as_it_returns(scene: Scene, change: str, own: bool) -> None:
-    before, ino = await scene.fill_cache(), scene.files[0]
+    before = await scene.fill_cache()
+    ino = scene.files[0]
     for each in scene.files[1], ino, ino:
         await slices_of(scene.reader, each)
     assert scene.cache.answer(ino, GetSlices(ino, 0)) is not None
@@ -283,7 +290,9 @@ async def test_changes_under_a_write_lease_are_visible_to_the_reader(scene: Scen
 async def test_reader_sees_its_own_journaled_change_after_its_write_lease_has_expired(
     scene: Scene, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reader, call, deliver = scene.reader, scene.reader.link.call, asyncio.Event()
+    reader = scene.reader
+    call = scene.reader.link.call
+    deliver = asyncio.Event()
     for number in range(MIN_CHANGES_PER_SECOND):
         await reader.make(ROOT_INO, b"%d" % number)
     ino = await reader.make(scene.directory, b"inner", DIRECTORY)
@@ -378,7 +387,8 @@ async def test_later_change_of_the_same_mount_does_not_overtake_a_late_journal(s
 
 @pytest.mark.parametrize("reinstated", [False, True])
 async def test_mount_with_a_late_journal_gets_no_other_lease(scene: Scene, mount: Mount, reinstated: bool) -> None:
-    holder, ino = (await mount(4)).behind.remote, scene.files[0]
+    holder = (await mount(4)).behind.remote
+    ino = scene.files[0]
     lease_id = (await holder.execute(ino, AcquireLease(ino, True, None))).grant.lease
     in_other_range = await scene.writer.make(scene.top, b"other")
     scene.world.wait(TTL + 1)
@@ -399,7 +409,8 @@ async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, 
 
 
 async def test_late_journal_is_protected_for_as_long_as_it_makes_progress(scene: Scene, mount: Mount) -> None:
-    holder, ino = (await mount(4)).behind.remote, scene.files[0]
+    holder = (await mount(4)).behind.remote
+    ino = scene.files[0]
     lease_id = (await holder.execute(ino, AcquireLease(ino, False, None))).grant.lease
     batches = [ReplayJournal(lease_id, first, [SetAttributes(ino, 2, uid=first)]) for first in range(4)]
     scene.world.wait(TTL + 1)
@@ -450,12 +461,14 @@ async def test_reinstated_leases_count_towards_the_limit(
 
 
 async def test_clone_of_a_cached_tree_is_visible_and_independent(scene: Scene) -> None:
-    before, behind = await scene.fill_cache(), scene.reader.behind
+    before = await scene.fill_cache()
+    behind = scene.reader.behind
     assert (await behind.query(ROOT_INO, Lookup(ROOT_INO, b"b"), expected=(errno.ENOENT,))).errno
     await restore.clone(scene.trees.session, "a", restore.Target("b"))
     clone = (await behind.query(ROOT_INO, Lookup(ROOT_INO, b"b"))).inode.ino
     assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
-    source, scene.top = scene.top, clone
+    source = scene.top
+    scene.top = clone
     assert await scene.fill_cache() == await walk(scene.writer, clone)
     await scene.writer.make(clone, b"absent")
     assert await scene.reader.names(clone) == [b"absent", b"directory"]
@@ -477,7 +490,8 @@ async def test_deletion_of_the_quota_directory_is_visible_to_the_reader(scene: S
 
 
 async def test_file_is_readable_after_compaction_and_garbage_collection(scene: Scene) -> None:
-    trees, behind = scene.trees, scene.reader.behind
+    trees = scene.trees
+    behind = scene.reader.behind
     for number in range(4):
         ino = await trees.write("a/directory/large", offset=number * BLOCK // 2)
     objects = SliceStore(scene.world.stores(), behind, StallMonitor(SystemClock(), "test"), 1)
@@ -485,7 +499,8 @@ async def test_file_is_readable_after_compaction_and_garbage_collection(scene: S
     for each in scene.files[-1], ino:
         await slices_of(scene.reader, each)
     assert scene.cache.answer(ino, GetSlices(ino, 0)) is not None
-    content, old_objects = await ContentReader(ino, behind, objects).read(0, 4 * BLOCK), trees.worker.objects()
+    content = await ContentReader(ino, behind, objects).read(0, 4 * BLOCK)
+    old_objects = trees.worker.objects()
     await trees.worker.compactor.compact_tree((await trees.worker.ask(GetInode(ino))).inode, 2)
     await trees.collect()
     assert old_objects and old_objects.keys().isdisjoint(trees.worker.objects())
@@ -545,7 +560,8 @@ async def test_reader_cannot_block_a_command_by_leasing_its_ranges_in_turn(scene
 
 
 def test_contention_in_one_quota_directory_does_not_delay_leases_in_another() -> None:
-    reads, inos = policy.ReadPolicy(), list(range(policy.MIN_INODES))
+    reads = policy.ReadPolicy()
+    inos = list(range(policy.MIN_INODES))
     reads.on_contention(5, 0, 0.0)
     assert [reads.on_read(quota_dir, 0, inos, 1.0) for quota_dir in (5, 6)] == [False, True]
     assert reads.on_read(5, 0, inos, policy.RETRY_SECONDS)
@@ -558,7 +574,8 @@ async def test_one_mount_cannot_take_all_read_leases(scene: Scene) -> None:
 
 
 async def test_lock_on_a_formerly_write_leased_file_does_not_recall_read_leases(scene: Scene) -> None:
-    writer, ino = scene.writer.behind.remote, scene.files[0]
+    writer = scene.writer.behind.remote
+    ino = scene.files[0]
     grant = (await writer.execute(ino, AcquireLease(ino, False, None))).grant
     await writer.execute(ino, ReplayJournal(grant.lease, 0, [], last=True))
     await scene.fill_cache()
@@ -569,7 +586,8 @@ async def test_lock_on_a_formerly_write_leased_file_does_not_recall_read_leases(
 async def test_range_can_be_leased_again_soon_after_its_holder_has_released_it(scene: Scene, mount: Mount) -> None:
     await scene.fill_cache()
     await asyncio.wait_for(scene.chmod(), 5)
-    other, request = (await mount(4)).behind.remote, AcquireReadLease(scene.top, 0, [0])
+    other = (await mount(4)).behind.remote
+    request = AcquireReadLease(scene.top, 0, [0])
     assert not (await other.execute(scene.top, request)).lease
     scene.world.wait(3)
     assert (await other.execute(scene.top, request)).lease
@@ -640,7 +658,9 @@ async def test_lease_of_an_evicted_mount_lasts_until_it_expires(scene: Scene) ->
 async def test_lookup_waits_for_the_unsent_journal_of_an_expired_write_lease(
     scene: Scene, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, enabled: bool
 ) -> None:
-    reader, call, deliver = scene.reader, scene.reader.link.call, asyncio.Event()
+    reader = scene.reader
+    call = scene.reader.link.call
+    deliver = asyncio.Event()
 
     async def delay_journals(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         if kind == META_OP and isinstance(decode_command(payload), ReplayJournal):
@@ -716,7 +736,8 @@ async def test_first_walk_of_many_directories_needs_few_requests(scene: Scene) -
 async def test_pages_of_a_prefetched_listing_equal_those_of_the_metaserver(scene: Scene, limit: int) -> None:
     await acquire_lease(scene)
     await prefetch_listings(scene)
-    query, is_last = ListDirectory(scene.directory, 0, limit), False
+    query = ListDirectory(scene.directory, 0, limit)
+    is_last = False
     while not is_last:
         page = await scene.writer.behind.query(scene.directory, query)
         assert await scene.reader.behind.query(scene.directory, query) == page
@@ -847,7 +868,8 @@ async def test_fsck_accepts_a_partition_with_read_leases(scene: Scene) -> None:
 
 
 async def test_import_of_a_dump_drops_the_read_leases(scene: Scene, mount: Mount) -> None:
-    before, world = await scene.fill_cache(), scene.world
+    before = await scene.fill_cache()
+    world = scene.world
     scene.reader.behind.stop()
     with dump.temporary_store() as saved:
         async for page in dump.export_pages(scene.trees.session.metadata, 1):

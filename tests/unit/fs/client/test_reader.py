@@ -8,7 +8,8 @@ from curve_storage.units import KiB
 
 
 async def test_slice_that_small_overwrites_have_cut_up_is_downloaded_once(world: Any) -> None:
-    writer, reader = world.mount(1), world.mount(2)
+    writer = world.mount(1)
+    reader = world.mount(2)
     expected = bytearray(random.Random(1).randbytes(64 * KiB))
     await writer.write(bytes(expected), flags=os.O_DSYNC)
     for offset in range(100, 16 * KiB, KiB):

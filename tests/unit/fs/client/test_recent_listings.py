@@ -24,9 +24,13 @@ class Scene:
     """A mount whose clock stands still, and a directory with NAMES. `queries` counts what reaches the metaserver."""
 
     def __init__(self, world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now, self.queries, self.directory = 100.0, 0, 0
-        self.world, self.mount = world, world.mount(1)
-        requests, query = self.mount.requests, world.query
+        self.now = 100.0
+        self.queries = 0
+        self.directory = 0
+        self.world = world
+        self.mount = world.mount(1)
+        requests = self.mount.requests
+        query = world.query
         requests._cache._now = requests._listings._now = lambda: self.now
 
         def counted(*given: Any) -> Any:
@@ -40,7 +44,8 @@ class Scene:
         return (await self.mount.files.metadata.execute(parent, CreateInode(parent, name, kind, 0, 0, 0, 1))).inode.ino
 
     async def request(self, opcode: int, ino: int, body: bytes) -> Any:
-        request, requests = Request(next(self.world.numbers), False, 0, 0, os.getpid()), self.mount.requests
+        request = Request(next(self.world.numbers), False, 0, 0, os.getpid())
+        requests = self.mount.requests
         return await asyncio.create_task(requests.handlers[opcode](requests, request, ino, memoryview(body)))
 
     async def look_up(self, name: bytes) -> Any:
@@ -48,7 +53,8 @@ class Scene:
 
     async def list(self, pages: int = 100) -> set[bytes]:
         """List the directory in pages of 4 KiB, and return the names other than "." and ".."."""
-        names, after = [], 0
+        names = []
+        after = 0
         for _ in range(pages):
             page = await self.request(Opcode.READDIRPLUS, self.directory, abi.IO_IN.pack(0, after, 4096, 0, 0, 0, 0))
             if not page:
@@ -117,7 +123,8 @@ async def test_listing_beyond_the_limit_is_not_kept(scene: Scene, monkeypatch: p
 
 
 async def test_late_page_does_not_complete_a_newer_listing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    metadata, pages = scene.mount.files.metadata, asyncio.Queue[asyncio.Event]()
+    metadata = scene.mount.files.metadata
+    pages = asyncio.Queue[asyncio.Event]()
     query = metadata.query
 
     async def delay_later_pages(ino: int, request: Any, **options: Any) -> Any:

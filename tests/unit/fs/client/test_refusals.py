@@ -78,7 +78,8 @@ async def renewing(mounts: list[Any], work: Any) -> None:
 
 async def test_write_fails_at_the_quota_and_everything_acknowledged_is_stored(world: Any) -> None:
     quota(world, 100 * KiB)
-    mount, size = world.mount(1), 0
+    mount = world.mount(1)
+    size = 0
     handle = await mount.open()
     with no_space():
         while size < MiB:
@@ -97,7 +98,8 @@ async def test_staged_writes_reserve_quota_and_exact_remainder_stays_available(
     quota(world, 100 * KiB)
     first = world.mount(1)
     second = first if session == 1 else world.mount(2)
-    handle, node = await first.open(), await another_file(world, second, b"filler")
+    handle = await first.open()
+    node = await another_file(world, second, b"filler")
     await first.write(b"a" * 40 * KiB)
     assert state(world).usage.bytes == 0, "the write was not staged"
     with no_space():
@@ -144,7 +146,8 @@ async def test_staged_bytes_are_limited_across_files(
 async def test_successor_keeps_the_quota_of_inherited_writes(world: Any) -> None:
     quota(world, 100 * KiB)
     mount = world.mount(1)
-    handle, node = await mount.open(), await another_file(world, mount, b"other")
+    handle = await mount.open()
+    node = await another_file(world, mount, b"other")
     await mount.write(bytes(60 * KiB))
     mount = world.mount(1, generation=2)
     with no_space():
@@ -205,7 +208,8 @@ async def test_fsync_through_a_later_descriptor_reports_dropped_writes_once(worl
 
 
 async def test_fsync_on_another_mount_does_not_hide_the_error_from_the_writer_s_mount(world: Any) -> None:
-    mount, other = world.mount(1), world.mount(2)
+    mount = world.mount(1)
+    other = world.mount(2)
     await drop_writes(world, mount, "release")
     for each in (other, mount):
         with no_space():
@@ -262,7 +266,8 @@ async def test_write_fails_directly_after_the_store_was_found_full(world: Any) -
 
 
 async def test_refused_writes_do_not_come_back_while_a_reader_has_the_file_open(world: Any) -> None:
-    mount, other = world.mount(1), world.mount(2)
+    mount = world.mount(1)
+    other = world.mount(2)
     reader = await mount.open(os.O_RDONLY)
     await drop_writes(world, mount, "close")
     handle = await other.open()
@@ -303,8 +308,12 @@ async def test_truncation_works_on_a_full_store(world: Any) -> None:
 @pytest.mark.parametrize("how", ["unlock", "downgrade", "close", "release"])
 async def test_refused_writes_do_not_outlast_their_lock(world: Any, how: str) -> None:
     """Otherwise they would be stored once there is space again, overwriting the next lock holder's data."""
-    one, other, node = world.mount(1), world.mount(2), world.node
-    handle, second, lock = await one.open(), await one.open(), FileLock(0, 7, 0, 9, True)
+    one = world.mount(1)
+    other = world.mount(2)
+    node = world.node
+    handle = await one.open()
+    second = await one.open()
+    lock = FileLock(0, 7, 0, 9, True)
     await one.locking.acquire(node, handle, lock)
     await one.write(b"stale")
     quota(world, 1)

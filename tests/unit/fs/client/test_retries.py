@@ -19,7 +19,8 @@ from curve_storage.fuse.request import Request
 
 @pytest.mark.parametrize(("after", "left"), [(CreateInode, b""), (SetAttributes, b"newer")])
 async def test_resent_create_truncates_existing_file_only_once(world: Any, after: type, left: bytes) -> None:
-    one, other = world.mount(1), world.mount(2)
+    one = world.mount(1)
+    other = world.mount(2)
     await other.write(b"old", flags=os.O_DSYNC)
     body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, 0) + b"file\0")
 
@@ -38,7 +39,9 @@ async def test_resent_create_truncates_existing_file_only_once(world: Any, after
 
 @pytest.mark.parametrize(("how", "left"), [(0, 0o4755), (abi.OPEN_KILL_SUIDGID, 0o755)])
 async def test_truncating_create_clears_privileges_of_existing_file(world: Any, how: int, left: int) -> None:
-    one, other, name = world.mount(1), world.mount(2), b"security.capability"
+    one = world.mount(1)
+    other = world.mount(2)
+    name = b"security.capability"
     await other.write(b"old", flags=os.O_DSYNC)
     for command in (SetAttributes(world.node, 1, mode=0o4755), SetXattr(world.node, name, b"all", 1)):
         await other.files.change_inode(world.node, command, 0)
@@ -49,7 +52,8 @@ async def test_truncating_create_clears_privileges_of_existing_file(world: Any, 
 
 
 async def test_resent_write_that_was_already_staged_is_committed_before_its_reply(world: Any) -> None:
-    one, other = world.mount(1), world.mount(2)
+    one = world.mount(1)
+    other = world.mount(2)
     handle = await one.open()
     await one.write(b"data")
     one.files.stop()

@@ -173,7 +173,8 @@ async def test_silent_server_is_reported_as_a_timeout() -> None:
 
 @pytest.mark.parametrize("seconds_alone", [7, 200])
 async def test_transfers_complete_on_a_slow_link(seconds_alone: int) -> None:
-    window, active = TransferWindow(), 0
+    window = TransferWindow()
+    active = 0
 
     async def transfer(allowed: float) -> None:
         nonlocal active
@@ -204,7 +205,8 @@ async def test_transfers_complete_on_a_slow_link(seconds_alone: int) -> None:
 async def test_large_uploads_omit_the_sha256_only_if_the_server_verifies_a_crc(
     server: Server, wrong_crc: tuple[int, str] | None, unsigned: tuple[int, str] | None, expected: str
 ) -> None:
-    server.reply_to_wrong_crc, server.reply_to_unsigned = wrong_crc, unsigned
+    server.reply_to_wrong_crc = wrong_crc
+    server.reply_to_unsigned = unsigned
     store = store_at(server.server_port)
     for name in "abc":
         await store.put(name, bytes(1 << 20))

@@ -46,7 +46,8 @@ class Forwarder(BaseRequestHandler):
     server: Link
 
     def handle(self) -> None:
-        link, forwarded = self.server, 0
+        link = self.server
+        forwarded = 0
         link.connections.append(self.request)
         stall_after = link.stall_after if link.connections[0] is self.request else None
         with socket.create_connection(("127.0.0.1", link.target_port)) as target, contextlib.suppress(OSError):
@@ -95,7 +96,8 @@ def link(server: Server) -> Iterator[Link]:
 
 async def test_slow_uploads_outlast_the_timeout_and_get_their_replies(server: Server, link: Link) -> None:
     server.refusals["PUT /b/p/refused"] = 403, "QuotaExceeded"
-    store, start = store_at(link.port, timeout=str(TIMEOUT)), time.monotonic()
+    store = store_at(link.port, timeout=str(TIMEOUT))
+    start = time.monotonic()
     stored, refused = await asyncio.gather(
         store.put("stored", bytes(640 * KiB)), store.put("refused", bytes(512 * KiB)), return_exceptions=True
     )
@@ -106,14 +108,16 @@ async def test_slow_uploads_outlast_the_timeout_and_get_their_replies(server: Se
 
 async def test_stall_is_detected_one_timeout_after_the_last_progress(link: Link) -> None:
     # The bound must exclude a second timeout, so only a long one leaves room for a busy machine.
-    link.stall_after, timeout = 384 * KiB, 5
+    link.stall_after = 384 * KiB
+    timeout = 5
     with pytest.raises(Unavailable, match="no progress"):
         await store_at(link.port, timeout=str(timeout)).put("x", bytes(32 * MiB))
     assert timeout - 0.5 < time.monotonic() - link.stalled_at < 1.65 * timeout
 
 
 async def test_later_uploads_do_not_hide_a_stalled_one(link: Link) -> None:
-    link.stall_after, link.rate = 1, MiB
+    link.stall_after = 1
+    link.rate = MiB
     store = store_at(link.port, timeout=str(TIMEOUT))
     stalled = asyncio.create_task(store.put("stalled", bytes(MiB)))
     while not link.stalled_at:

@@ -53,7 +53,8 @@ class Store(DirectoryStore):
 class Process:
     def __init__(self, client: Client, world: Any, store: Store, generation: int = 1) -> None:
         clock = SystemClock()
-        self.client, self._numbers = client, world.numbers
+        self.client = client
+        self._numbers = world.numbers
         self.folder = world.folder / f"mount{client.behind.session}"
         stores = StoreSet(filesystems_pb2.Filesystem(), lambda _: store)
         objects = SliceStore(stores, client.behind, StallMonitor(clock, "test"), generation)
@@ -123,7 +124,8 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
 
 
 async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Process, other: Process) -> None:
-    work, objects = await other.begin(), one.files.objects
+    work = await other.begin()
+    objects = one.files.objects
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
     await other.files.sync(work)
     one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes])
@@ -155,11 +157,13 @@ async def test_read_survives_the_cancellation_of_the_read_ahead_that_it_awaits(o
 async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(
     one: Process, other: Process, store: Store
 ) -> None:
-    work, data = await one.begin(), content(1, 100 * KiB)
+    work = await one.begin()
+    data = content(1, 100 * KiB)
     store.open.clear()
     node = await asyncio.wait_for(one.put(work, b"file", data), 10)
     assert await one.get(node) == data
-    syncing, listing = asyncio.create_task(one.files.sync(node)), asyncio.create_task(other.client.names(work))
+    syncing = asyncio.create_task(one.files.sync(node))
+    listing = asyncio.create_task(other.client.names(work))
     assert await waits(syncing)
     assert await waits(listing)
     store.open.set()
@@ -181,7 +185,8 @@ async def test_close_of_large_file_waits_for_upload(one: Process, store: Store) 
 
 
 async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, store: Store) -> None:
-    work, closed = await one.begin(), []
+    work = await one.begin()
+    closed = []
     store.open.clear()
 
     async def write() -> None:
@@ -201,7 +206,8 @@ async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, sto
 async def test_failed_small_file_upload_falls_back_to_inline_data(
     one: Process, other: Process, store: Store, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    work, size = await one.begin(), MAX_JOURNALED_DATA - KiB
+    work = await one.begin()
+    size = MAX_JOURNALED_DATA - KiB
     monkeypatch.setattr(small_files, "UPLOAD_TIMEOUT", 1.5 if how == "away" else 60)
     store.open.clear()
     nodes = [await one.put(work, b"%d" % number, content(number, size)) for number in range(6)]

@@ -24,7 +24,9 @@ class Node:
     def __init__(self, world: Any) -> None:
         self.writer = world.mount(1)
         world.cache_size = len(DATA) + PIECE_SIZE // 2
-        self.mount, self._ino, self._loop = world.mount(2), world.node, asyncio.get_running_loop()
+        self.mount = world.mount(2)
+        self._ino = world.node
+        self._loop = asyncio.get_running_loop()
         self.warmer = CacheWarmer(self.mount.files.cache, self.mount.files.metadata, self.mount.files.objects)
 
     def call_from_thread(self, coroutine: Any) -> Any:

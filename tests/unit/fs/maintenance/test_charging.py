@@ -278,8 +278,10 @@ async def test_metadata_of_one_file_is_charged_and_returns(trees: Trees, kind: s
 
     await add_claim(trees, "b", size=1024 * MiB)
     await trees.worker.do(SetTrashRetention(3600))
-    claim, ino = await trees.ino("b"), await trees.make("b/file")
-    stored, charged = metaserver_bytes(trees), estimate()
+    claim = await trees.ino("b")
+    ino = await trees.make("b/file")
+    stored = metaserver_bytes(trees)
+    charged = estimate()
     for number in range(100):
         if kind == "writes":
             await trees.write("b/file", 1, 200_000 + 2 * number)
@@ -446,7 +448,8 @@ async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(tree
     await add_claim(trees, "photos", size=MiB)
     for number in range(10):
         await trees.write(f"photos/{number}", SMALL)
-    expected, before = await trees.describe("photos"), metaserver_bytes(trees)
+    expected = await trees.describe("photos")
+    before = metaserver_bytes(trees)
     for number in range(4):
         await capture.create(trees.session, str(number), "photos")
     growth = metaserver_bytes(trees) - before
@@ -461,7 +464,8 @@ async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(tree
 
 async def test_small_files_that_change_while_the_snapshot_is_read_are_kept(trees: Trees) -> None:
     await trees.write("a/file", SMALL)
-    expected, other = await trees.describe("a"), await start_session(trees.world)
+    expected = await trees.describe("a")
+    other = await start_session(trees.world)
 
     async def overwrite(command: Command) -> None:
         if isinstance(command, AddSnapshotPage):
@@ -500,12 +504,15 @@ async def test_restore_of_a_backup_keeps_the_limit_on_small_files(
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_charged_bytes_equal_the_stored_bytes_and_all_of_them_return(trees: Trees, seed: int) -> None:
-    rng, snapshots, empty = random.Random(seed), {}, metaserver_bytes(trees)
+    rng = random.Random(seed)
+    snapshots = {}
+    empty = metaserver_bytes(trees)
     await trees.delete_claim("a")
     await trees.claim("first")
     claims = ["first"]
     for name in map(str, range(60)):
-        claim, choice = rng.choice(claims), rng.randrange(10)
+        claim = rng.choice(claims)
+        choice = rng.randrange(10)
         path = f"{claim}/{rng.choice('xyz')}"
         if choice < 4:
             await trees.write(path, rng.choice((SMALL, 5 * BLOCK)), rng.choice((0, 0, 100, BLOCK)))

@@ -70,7 +70,8 @@ async def test_only_a_chunk_above_the_threshold_is_compacted(
 
 
 async def test_truncated_and_punched_data_leaves_the_store_and_the_quota(world: Any, worker: Any) -> None:
-    writer, data = world.mount(1), os.urandom(MiB)
+    writer = world.mount(1)
+    data = os.urandom(MiB)
     await writer.write(data, flags=os.O_DSYNC)
     await truncate(world, writer, 3 * PART)
     await writer.files.flush_and_execute(0, Allocate(world.node, PART, PART, True, True, 1))
@@ -81,7 +82,8 @@ async def test_truncated_and_punched_data_leaves_the_store_and_the_quota(world: 
 
 
 async def test_file_that_stays_open_is_readable_after_its_old_objects_are_deleted(world: Any, worker: Any) -> None:
-    content, reader = await write_parts(world.mount(1), 21), world.mount(2)
+    content = await write_parts(world.mount(1), 21)
+    reader = world.mount(2)
     await reader.open()
     assert await reader.files.read(world.node, 0, 1, 0) == content[:1]
     await worker.compact()
@@ -111,8 +113,10 @@ async def test_staged_writes_of_a_crashed_process_are_committed_after_a_compacti
 
 async def test_live_lease_blocks_compaction_and_late_journal_is_accepted_after_it(world: Any, worker: Any) -> None:
     writer = world.mount(1)
-    content, chunk = await write_parts(writer, 21), await worker.chunk()
-    plan, execute = policy.choose(chunk.slices, Conditions(idle=True)), writer.files.metadata.execute
+    content = await write_parts(writer, 21)
+    chunk = await worker.chunk()
+    plan = policy.choose(chunk.slices, Conditions(idle=True))
+    execute = writer.files.metadata.execute
     lease = (await execute(world.node, AcquireLease(world.node))).grant.lease
     assert not await worker.compactor.execute(chunk, plan) and len(worker.objects()) == 21
     world.wait(int(LEASE_TTL) + 1)
@@ -163,12 +167,18 @@ async def test_content_is_right_when_changes_and_two_workers_interleave(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(policy, "_USUAL_WINDOW", 4 << seed)
-    rng, writer, reader, expected = random.Random(seed), world.mount(1), world.mount(2), bytearray()
-    workers, planned, outcomes = [worker, worker.another()], [], set()
+    rng = random.Random(seed)
+    writer = world.mount(1)
+    reader = world.mount(2)
+    expected = bytearray()
+    workers = [worker, worker.another()]
+    planned = []
+    outcomes = set()
     await reader.open()
     for _ in range(200):
         action = rng.choices(["write", "truncate", "punch", "plan", "commit", "collect"], [12, 1, 1, 4, 5, 1])[0]
-        start, length = rng.randrange(200 * KiB), rng.randrange(1, 30 * KiB)
+        start = rng.randrange(200 * KiB)
+        length = rng.randrange(1, 30 * KiB)
         if action == "write":
             expected = expected.ljust(start, b"\0")
             expected[start : start + length] = data = rng.randbytes(length)
@@ -213,7 +223,9 @@ def stored(offset: int, length: int) -> Slice:
 
 @pytest.mark.parametrize(("size", "is_random", "limit"), [(4 * KiB, False, 10), (16 * KiB, True, 5)])
 def test_write_amplification_and_slice_count_are_bounded(size: int, is_random: bool, limit: int) -> None:
-    rng, rewritten, count = random.Random(1), 0, 4000
+    rng = random.Random(1)
+    rewritten = 0
+    count = 4000
     slices = [(0, stored(0, CHUNK_SIZE))] if is_random else []
     for seq in range(1, count):
         slices.append((seq, stored(size * (rng.randrange(CHUNK_SIZE // size) if is_random else seq), size)))

@@ -47,7 +47,8 @@ async def upload(world: Any, mount: Any) -> Slice:
 async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects(
     world: Any, worker: Any, moment: str, step: type, orphaned: int
 ) -> None:
-    writer, victim = world.mount(1), worker.another()
+    writer = world.mount(1)
+    victim = worker.another()
     for number in range(21):
         await writer.write(DATA, number * len(DATA), os.O_DSYNC)
 
@@ -74,7 +75,8 @@ async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects
 async def test_node_that_returns_after_a_collection_can_commit_its_journal(world: Any, worker: Any) -> None:
     lost = world.mount(1)
     lease = (await lost.files.metadata.execute(ROOT_INO, AcquireLease(world.node))).grant.lease
-    journaled, _ = await upload(world, lost), await upload(world, lost)
+    journaled = await upload(world, lost)
+    _ = await upload(world, lost)
     world.wait(700)
     returned = world.mount(1, 2)
     await upload(world, returned)
@@ -88,7 +90,8 @@ async def test_node_that_returns_after_a_collection_can_commit_its_journal(world
 
 async def test_running_mount_keeps_exactly_the_objects_that_it_may_still_commit(world: Any, worker: Any) -> None:
     mount = world.mount(1)
-    given_up, pending = await upload(world, mount), await upload(world, mount)
+    given_up = await upload(world, mount)
+    pending = await upload(world, mount)
     mount.files.objects.release([given_up])
     await mount.write(DATA, len(DATA), os.O_DSYNC)
     await BackgroundTasks(mount.files)._report_oldest_object(ROOT_INO)
@@ -103,7 +106,8 @@ async def test_running_mount_keeps_exactly_the_objects_that_it_may_still_commit(
 
 async def test_released_mount_cannot_commit_and_foreign_objects_are_kept(world: Any, worker: Any) -> None:
     released = world.mount(1)
-    uploaded, foreign = await upload(world, released), f"{1:016x}/notes"
+    uploaded = await upload(world, released)
+    foreign = f"{1:016x}/notes"
     (world.store / foreign).write_bytes(b"x")
     await worker.do(EvictSession(1))
     await orphans.collect(worker.session)
@@ -120,7 +124,8 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(
     await upload(world, world.mount(1))
     await worker.do(EvictSession(1))
     orphan, committed = sorted(worker.objects())
-    listing, read = worker.session.stores.client(0).listing, world.exports.read
+    listing = worker.session.stores.client(0).listing
+    read = world.exports.read
 
     async def list_only_first_page(after: str) -> Any:
         if after:
@@ -180,7 +185,8 @@ async def test_object_that_is_committed_during_the_scan_by_a_mount_that_then_end
     world: Any, worker: Any
 ) -> None:
     mount = world.mount(1)
-    uploaded, store = await upload(world, mount), worker.session.stores.client(0)
+    uploaded = await upload(world, mount)
+    store = worker.session.stores.client(0)
     listing = store.listing
 
     async def commit_and_list(after: str) -> Any:

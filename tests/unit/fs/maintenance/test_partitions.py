@@ -67,7 +67,8 @@ async def create_file(metadata: Any, parent: int, size: int) -> int:
 
 async def list_root(metadata: Any) -> list[tuple[bytes, int]]:
     """Return the names and inode numbers of the root's subdirectories, which it reads one entry at a time."""
-    found, after = [], 0
+    found = []
+    after = 0
     while entries := (await metadata.query(ROOT_INO, ListDirectory(ROOT_INO, after, 1))).entries:
         found += [(each.name, each.inode.ino) for each in entries if each.name != b"file"]
         after = entries[-1].position
@@ -93,7 +94,8 @@ async def test_client_killed_at_any_step_leaves_no_lost_or_duplicate_directory(
     world: Any, metadata: Any, steps: int, next_partition: int
 ) -> None:
     """A creation and a deletion take seven commands. The one that is interrupted arrives after the name's reuse."""
-    victim, sent = world.mount(7), []
+    victim = world.mount(7)
+    sent = []
 
     async def kill(command: Command) -> None:
         sent.append(command)
@@ -114,7 +116,8 @@ async def test_client_killed_at_any_step_leaves_no_lost_or_duplicate_directory(
 
 
 async def test_names_do_not_cross_partitions_and_referrals_cannot_be_changed(world: Any, metadata: Any) -> None:
-    one, other = await create(metadata, "one", 1), await create(metadata, "other", 2)
+    one = await create(metadata, "one", 1)
+    other = await create(metadata, "other", 2)
     file = await create_file(metadata, one, 1)
     await create(metadata, "neighbour", 1)
     for ino, command, error in (
@@ -132,7 +135,8 @@ async def test_names_do_not_cross_partitions_and_referrals_cannot_be_changed(wor
 
 
 async def test_mount_that_has_leased_the_root_follows_referrals(metadata: Any, mount: Any) -> None:
-    claim, client = await create(metadata, "claim", 1), await mount(1)
+    claim = await create(metadata, "claim", 1)
+    client = await mount(1)
     for name in (b"a", b"b", b"c", b"d"):
         await client.make(ROOT_INO, name)
     await client.make(claim, b"journaled")

@@ -77,7 +77,8 @@ async def trees(worker: Maintenance, monkeypatch: pytest.MonkeyPatch) -> Trees:
 async def elsewhere(tmp_path: Path) -> AsyncIterator[Trees]:
     """Provide a second file system."""
     (tmp_path / "second").mkdir()
-    world, filesystem = World(tmp_path / "second"), pb.Filesystem(id=2, name="second")
+    world = World(tmp_path / "second")
+    filesystem = pb.Filesystem(id=2, name="second")
     (world.store / MARKER_NAME).write_bytes(world.stores().marker(0))
     worker = await start_session(world, 2000)
     worker.session = dataclasses.replace(worker.session, filesystem=filesystem)
@@ -129,7 +130,8 @@ async def test_preallocation_survives_clones_copies_and_compaction(trees: Trees)
 
 async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(trees: Trees) -> None:
     await add_every_kind_of_file(trees)
-    before, objects = await trees.describe("a"), trees.worker.objects()
+    before = await trees.describe("a")
+    objects = trees.worker.objects()
     usage = (await quotas.get(trees.metadata, "test", "a")).usage
     snapshot = await capture.create(trees.session, "s", "a", {"key": "value"})
     await trees.delete_claim("a")
@@ -144,7 +146,9 @@ async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_deletion_in_any_order_keeps_the_rest_and_empties_the_store(trees: Trees, seed: int) -> None:
-    rng, claims, snapshots = random.Random(seed), {"a": await trees.describe("a")}, {}
+    rng = random.Random(seed)
+    claims = {"a": await trees.describe("a")}
+    snapshots = {}
     for name in map(str, range(6)):
         source = rng.choice(list(claims))
         if rng.random() < 0.5:
@@ -169,7 +173,8 @@ async def test_deletion_in_any_order_keeps_the_rest_and_empties_the_store(trees:
 
 
 async def test_slices_that_are_removed_while_the_snapshot_is_read_are_kept(trees: Trees) -> None:
-    before, other = await trees.describe("a"), await start_session(trees.world)
+    before = await trees.describe("a")
+    other = await start_session(trees.world)
 
     async def overwrite(command: Command) -> None:
         if isinstance(command, AddSnapshotPage):
@@ -202,7 +207,9 @@ async def test_data_that_is_written_and_removed_while_the_snapshot_is_read_is_fr
             await capture.create(trees.session, "second", "a")
             await trees.truncate("a/one")
 
-    other.metadata.calls.before, objects, expected = overwrite, [], {}
+    other.metadata.calls.before = overwrite
+    objects = []
+    expected = {}
     await capture.create(other.session, "first", "a")
     assert objects[1:] == [objects[0] + 1] * 2
     await trees.delete_claim("a")
@@ -217,7 +224,9 @@ async def test_data_that_is_written_and_removed_while_the_snapshot_is_read_is_fr
 
 async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) -> None:
     await restore.clone(trees.session, "a", Target("b"))
-    source, clone, objects = await trees.ino("a/one"), await trees.ino("b/one"), trees.files.objects
+    source = await trees.ino("a/one")
+    clone = await trees.ino("b/one")
+    objects = trees.files.objects
     ((_, original),) = (await load_chunk(trees.metadata, source, 0)).slices
     ((_, borrowed),) = (await load_chunk(trees.metadata, clone, 0)).slices
     objects.read_ahead(source, original, 0, BLOCK, evict_unread=False)
@@ -229,7 +238,8 @@ async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) 
 
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_snapshot_starts_again_if_its_view_is_lost(trees: Trees, replaced: bool) -> None:
-    world, attempts = trees.world, []
+    world = trees.world
+    attempts = []
 
     async def lose_view(command: Command) -> None:
         if isinstance(command, ResumeWriters):
@@ -253,7 +263,8 @@ async def test_crash_after_each_step_is_cleaned_up_and_a_repetition_succeeds(tre
         await Trees(worker).collect()
 
     for steps in itertools.count():
-        victim, sent = await start_session(trees.world, 3000 + steps), itertools.count(-steps)
+        victim = await start_session(trees.world, 3000 + steps)
+        sent = itertools.count(-steps)
 
         async def crash(_: Command, sent: Any = sent) -> None:
             if next(sent) >= 0:
@@ -275,8 +286,10 @@ async def test_crash_after_each_step_is_cleaned_up_and_a_repetition_succeeds(tre
 
 
 async def test_snapshot_includes_journaled_changes_and_leases_return_afterwards(trees: Trees, mount: Any) -> None:
-    client, metadata = await mount(5), (await mount(6, take_leases=False)).behind.remote
-    directory, idle = await client.busy_in(b"busy", await trees.ino("a")), await trees.ino("a/one")
+    client = await mount(5)
+    metadata = (await mount(6, take_leases=False)).behind.remote
+    directory = await client.busy_in(b"busy", await trees.ino("a"))
+    idle = await trees.ino("a/one")
     await client.write(await client.make(directory, b"journaled"), b"data")
     await capture.create(dataclasses.replace(trees.session, metadata=metadata), "s", "a")
     await restore.restore(trees.session, "s", Target("b"))
@@ -313,7 +326,8 @@ async def test_repeated_and_concurrent_calls_have_one_result(trees: Trees) -> No
 
 
 async def test_restore_survives_the_deletion_of_its_snapshot(trees: Trees) -> None:
-    before, other = await trees.describe("a"), await start_session(trees.world)
+    before = await trees.describe("a")
+    other = await start_session(trees.world)
     await capture.create(trees.session, "s", "a")
     await trees.delete_claim("a")
 
@@ -387,8 +401,10 @@ async def test_writer_that_waits_for_space_continues_soon_after_a_snapshot_is_de
         await trees.write("a/large", 2 * MiB, offset)
     await capture.create(trees.session, "s", "a")
     await trees.worker.do(ReportStore(100 * MiB, 4 * MiB, 100 * MiB))
-    claim, scanner = await trees.ino("a"), trees.worker.scanner()
-    scanner.urgent, scanner._now = {claim}, lambda: 0.0
+    claim = await trees.ino("a")
+    scanner = trees.worker.scanner()
+    scanner.urgent = {claim}
+    scanner._now = lambda: 0.0
     await scanner.scan(claim)
     await trees.delete_snapshot("s")
     await trees.collect()
@@ -422,7 +438,8 @@ async def test_check_finds_a_wrong_reference_count(trees: Trees) -> None:
 
 async def test_mount_cannot_forge_a_reference_to_shared_objects(trees: Trees) -> None:
     await capture.create(trees.session, "s", "a")
-    one, two = await trees.ino("a/one"), await trees.ino("a/two")
+    one = await trees.ino("a/one")
+    two = await trees.ino("a/two")
     ((_, shared),) = (await load_chunk(trees.metadata, one, 0)).slices
     for ino, forged in ((one, shared), (two, replace(shared, objects=replace(shared.objects, origin=one, number=9)))):
         for command in (Write(ino, [forged], 1), Append(ino, [forged], 1)):
@@ -461,8 +478,11 @@ async def test_whole_file_system_is_restored_into_the_partitions_of_its_sources(
 async def test_partitions_are_captured_at_one_point_in_time(trees: Trees, delay: int) -> None:
     """Between the opening of the two views, a writer tries to truncate a file in each partition, in that order."""
     await add_claim_in_another_partition(trees)
-    world, inos = trees.world, [await trees.ino(path) for path in ("a/one", "b/one")]
-    views, replies, query = [world.exports, exports.ExportViews(world.engine)], [], world.query
+    world = trees.world
+    inos = [await trees.ino(path) for path in ("a/one", "b/one")]
+    views = [world.exports, exports.ExportViews(world.engine)]
+    replies = []
+    query = world.query
 
     def write_between_views(header: RequestHeader, request: Query) -> Reply:
         world.exports = views[header.partition]
@@ -505,7 +525,8 @@ async def test_invalid_items_are_refused_and_leave_nothing(trees: Trees) -> None
         if not isinstance(item, TreeInode):
             yield [inode_item(2, name=b"last")]
 
-    tree, read = SnapshotTree(b"", QuotaUsage(), inodes=3), object_copier.reader_of(trees.session)
+    tree = SnapshotTree(b"", QuotaUsage(), inodes=3)
+    read = object_copier.reader_of(trees.session)
     for item in (
         inode_item(1), inode_item(2, parent=1), inode_item(2, parent=2), inode_item(2, name=b"../x"),
         inode_item(2, name=b"file"), inode_item(2, mode=0), TreeLink(0, 0, b"loop"),

@@ -81,7 +81,8 @@ async def test_writes_do_not_wait_for_a_compaction_that_has_no_room(world: Any, 
 
 
 async def test_small_synced_writes_need_no_object_until_they_are_compacted(world: Any, worker: Any) -> None:
-    writer, line = world.mount(1), os.urandom(4 * KiB)
+    writer = world.mount(1)
+    line = os.urandom(4 * KiB)
     handle = await writer.open()
     for number in range(5):
         await writer.write(line, flags=os.O_APPEND)
@@ -98,7 +99,8 @@ async def test_inline_limit_holds_while_no_worker_runs(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(space, limit, 512 * KiB)
-    writers, data = [world.mount(1), world.mount(2)], os.urandom(INLINE_LIMIT)
+    writers = [world.mount(1), world.mount(2)]
+    data = os.urandom(INLINE_LIMIT)
     for writer in writers * 24:
         await writer.write(data, flags=os.O_APPEND)
     assert 0 < (await worker.ask(GetSpace())).usage.inline <= 512 * KiB
@@ -181,7 +183,8 @@ async def collect_early(worker: Any) -> None:
 
 @pytest.mark.parametrize("store", [ReportStore(256 * MiB, 256 * MiB), ReportStore(GiB, GiB, 100 * GiB), ReportStore()])
 async def test_lost_node_never_makes_an_empty_claim_refuse_writes(world: Any, worker: Any, store: ReportStore) -> None:
-    lost, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    lost = world.mount(1).files.metadata
+    healthy = world.mount(2).files.metadata
     report = RenewSession(limit=3_600_000, open_files_reported=True)
     for mount in (lost, healthy):
         await mount.execute(ROOT_INO, report)
@@ -210,7 +213,8 @@ async def test_lost_node_never_makes_an_empty_claim_refuse_writes(world: Any, wo
 
 
 async def test_busy_claim_takes_no_open_file_from_a_mount_that_is_out_of_contact(world: Any, worker: Any) -> None:
-    silent, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    silent = world.mount(1).files.metadata
+    healthy = world.mount(2).files.metadata
     report = RenewSession(limit=3_600_000, open_files_reported=True)
     for mount in (silent, healthy):
         await mount.execute(ROOT_INO, report)
@@ -236,7 +240,8 @@ async def test_busy_claim_takes_no_open_file_from_a_mount_that_is_out_of_contact
 
 
 async def test_file_that_a_silent_mount_has_open_is_kept_when_another_mount_closes_it(world: Any, worker: Any) -> None:
-    silent, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    silent = world.mount(1).files.metadata
+    healthy = world.mount(2).files.metadata
     await worker.do(ReportStore(256 * MiB, 256 * MiB))
     await worker.do(CreateQuotaDirectory(b"busy", 0o777, 1, 100 * MiB, 0))
     busy = (await worker.ask(GetQuotaDirectory(b"busy"))).quota_dir.ino
@@ -278,7 +283,8 @@ async def test_deleting_files_does_not_block_writes_to_a_store_of_unknown_size(
 async def test_chunk_is_not_loaded_again_until_the_store_has_room_to_compact_it(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, scanner = world.mount(1), worker.scanner()
+    writer = world.mount(1)
+    scanner = worker.scanner()
     for offset in range(2):
         await writer.write(bytes(MiB), offset, os.O_DSYNC)
     monkeypatch.setattr(world, "query", queries := Mock(wraps=world.query))
@@ -325,7 +331,9 @@ async def test_objects_of_a_purged_quota_directory_are_held_for_a_dump(world: An
 async def test_unreadable_chunks_do_not_keep_later_ones_from_being_compacted(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, scanner, get = world.mount(1), worker.scanner(), worker.session.stores.client(0).get
+    writer = world.mount(1)
+    scanner = worker.scanner()
+    get = worker.session.stores.client(0).get
     for chunk in range(3):
         denied = set(worker.objects())
         for offset in range(2):
@@ -349,11 +357,13 @@ async def test_unreadable_chunks_do_not_keep_later_ones_from_being_compacted(
 async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, waiting = world.mount(1), world.mount(2).files.metadata
+    writer = world.mount(1)
+    waiting = world.mount(2).files.metadata
     for _ in range(3):
         await writer.write(bytes(MiB), flags=os.O_DSYNC)
     await worker.do(ReportStore(4 * MiB, MiB, 4 * MiB))
-    query, polls = waiting.query, 0
+    query = waiting.query
+    polls = 0
 
     async def query_after_more_garbage(ino: int, request: Query, **_: Any) -> Any:
         nonlocal polls
@@ -369,7 +379,8 @@ async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
 
 
 async def test_paced_deletion_takes_small_steps_until_space_is_needed(world: Any, worker: Any) -> None:
-    writer, step = world.mount(1), garbage.PACED_DELETION_SIZE
+    writer = world.mount(1)
+    step = garbage.PACED_DELETION_SIZE
     for _ in range(20):
         await writer.write(bytes(2 * INLINE_LIMIT), 0, os.O_DSYNC)
     object_counts = set()
@@ -420,7 +431,8 @@ async def test_journaled_data_replaces_the_same_slices_as_its_uploaded_form(worl
 async def test_full_metaserver_refuses_a_write_but_not_the_writeback_of_a_mapping(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mount, query = world.mount(1), world.query
+    mount = world.mount(1)
+    query = world.query
     handle = await mount.open()
     monkeypatch.setattr(
         world,

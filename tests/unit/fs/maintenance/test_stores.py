@@ -43,7 +43,8 @@ class Site:
     """A file system with an administrator, a worker and one running mount. `paths` are the stores' directories."""
 
     def __init__(self, worker: Any) -> None:
-        self.worker, self.world = worker, worker.world
+        self.worker = worker
+        self.world = worker.world
         self.mount = self.world.mount(1)
         self.admin = StoreAdmin(self.world.mount(0).files.metadata, self.world.stores(), lambda _: asyncio.sleep(0))
         self.paths: list[Path] = [self.world.store]
@@ -179,7 +180,9 @@ async def test_drain_waits_for_an_absent_mount_and_keeps_its_uncommitted_objects
 
 
 async def test_drain_waits_for_an_upload_in_progress(site: Site) -> None:
-    store, reached, resume = site.mount.files.objects.stores.client(0), asyncio.Event(), asyncio.Event()
+    store = site.mount.files.objects.stores.client(0)
+    reached = asyncio.Event()
+    resume = asyncio.Event()
 
     async def slow_put(name: str, data: bytes, put: Any = store.put) -> None:
         reached.set()
@@ -259,7 +262,8 @@ async def test_garbage_of_an_unreachable_store_is_postponed_and_blocks_no_other(
 
 
 async def test_bad_requests_change_nothing(site: Site) -> None:
-    admin, before = site.admin, await site.admin.load()
+    admin = site.admin
+    before = await site.admin.load()
     await site.append(2)
     admin.stores.client(1).space = lambda: asyncio.sleep(0, StoreSpace(SIZE, 1, SIZE))
     for error, request in (
@@ -292,7 +296,8 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
     await site.add(cold_after=3600)
     await site.append(1)
     assert await move() == 0
-    ino, now = site.world.node, int(site.worker.metadata.clock.wall() * 1e9)
+    ino = site.world.node
+    now = int(site.worker.metadata.clock.wall() * 1e9)
     await site.commit(await site.upload(), time=now)
     assert await move() == 0
     await site.worker.do(SetAttributes(ino, now, mtime=1))
@@ -340,7 +345,8 @@ async def test_copies_of_a_cancelled_drain_are_collected_while_their_writers_run
 
 
 async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(site: Site) -> None:
-    partition_ino, late = site.world.add_partition(), site.world.mount(5).files
+    partition_ino = site.world.add_partition()
+    late = site.world.mount(5).files
     await site.drain(0, 1)
     late.metadata.registration = RenewSession(limit=10**9)
     await late.metadata.query(partition_ino, GetUsage())
@@ -354,7 +360,9 @@ async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tiering, "MIN_FILE_BYTES", 1)
-    partition_ino, trees, session = site.world.add_partition(), Trees(site.worker), site.worker.session
+    partition_ino = site.world.add_partition()
+    trees = Trees(site.worker)
+    session = site.worker.session
     trees.files, trees.metadata = site.mount.files, site.mount.files.metadata
     await site.add(cold_after=60)
     await trees.claim("a", partition=1)
@@ -392,7 +400,8 @@ async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
 
 async def test_restore_needs_no_cold_store(site: Site) -> None:
     await site.add(cold_after=60)
-    trees, stores = Trees(site.worker), site.worker.session.stores
+    trees = Trees(site.worker)
+    stores = site.worker.session.stores
     trees.files, trees.metadata = site.mount.files, site.mount.files.metadata
     await trees.claim("a")
     await trees.write("a/file")

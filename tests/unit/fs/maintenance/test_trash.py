@@ -81,7 +81,8 @@ async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota
 
 
 async def test_file_replaced_by_a_rename_is_restored_without_overwriting(worker: Any, claim: int) -> None:
-    old, _ = await create(worker, claim, "a"), await create(worker, claim, "a.new")
+    old = await create(worker, claim, "a")
+    _ = await create(worker, claim, "a.new")
     await worker.do(Rename(claim, b"a.new", claim, b"a", 1))
     assert len((await restore(worker, "/claim/a", skip_existing=True)).skipped) == 1
     await restore(worker, "/claim/a", "/claim/a.old")
@@ -186,7 +187,8 @@ async def test_quota_directory_is_restored_with_its_quota_and_ignores_a_delayed_
 ) -> None:
     await create(worker, claim, "a")
     await create(worker, claim, "removed", remove=True)
-    before, deletion = await worker.ask(GetUsage(claim)), DeleteQuotaDirectory(claim, 1, to_trash=True)
+    before = await worker.ask(GetUsage(claim))
+    deletion = DeleteQuotaDirectory(claim, 1, to_trash=True)
     await worker.do(deletion)
     with pytest.raises(OSError, match="Stale"):
         await create(worker, claim, "late")
@@ -273,7 +275,8 @@ async def test_restore_does_not_revive_a_journal_that_was_written_after_the_dele
     await create(worker, claim, "report", remove=True)
     await worker.do(CreateInode(claim, b"a.db-journal", stat.S_IFREG, 0, 0, 0, 2))
     await worker.do(Remove(claim, b"a.db-journal", False, 3))
-    items, path = await trash.list_items(worker.metadata), PurePosixPath("/claim")
+    items = await trash.list_items(worker.metadata)
+    path = PurePosixPath("/claim")
     with pytest.raises(FailedPrecondition, match="where the deletion ended"):
         trash.find_deletion(items, path, first_id=1)
     assert trash.find_deletion(items, path, first_id=1, last_id=1) == items[:1]

@@ -27,7 +27,9 @@ class Trees:
     """A mount that addresses files by their paths, and the maintenance session that cleans up after it."""
 
     def __init__(self, worker: Maintenance) -> None:
-        self.worker, self.world, self.session = worker, worker.world, worker.session
+        self.worker = worker
+        self.world = worker.world
+        self.session = worker.session
         self.files = self.world.mount(1).files
         self.metadata = self.files.metadata
 
@@ -41,7 +43,8 @@ class Trees:
     async def copy(self, source: str, name: str) -> None:
         """Copy a quota directory with its objects, in the way that a backup is restored."""
         async with capture.temporary(self.session, source) as snapshot:
-            tree, read = snapshot.trees[0], object_copier.reader_of(self.session)
+            tree = snapshot.trees[0]
+            read = object_copier.reader_of(self.session)
             pages = catalog.read_pages(self.session.metadata, snapshot, tree)
             await restore.fill(self.session, restore.Target(name), tree, pages, origin="test", read=read)
 
@@ -53,7 +56,8 @@ class Trees:
         await catalog.delete(self.session.metadata, name)
 
     async def make(self, path: str, mode: int = stat.S_IFREG | 0o640, **fields: Any) -> int:
-        parent, name = await self.ino(os.path.dirname(path)), os.fsencode(os.path.basename(path))
+        parent = await self.ino(os.path.dirname(path))
+        name = os.fsencode(os.path.basename(path))
         command = CreateInode(parent, name, mode, 0, 0, 5, next(self.world.numbers), or_open=True, **fields)
         return (await self.metadata.execute(parent, command)).inode.ino
 
@@ -71,11 +75,13 @@ class Trees:
 
     async def describe(self, path: str) -> dict[bytes, Any]:
         """Return the attributes and contents of everything below a directory, as a new mount sees them."""
-        files, found = self.world.mount(2).files, {}
+        files = self.world.mount(2).files
+        found = {}
         files.objects.stores.update(self.session.stores.table)
         queue = [(b"", await paths.resolve(files.metadata, path))]
         for name, inode in queue:
-            ino, content = inode.ino, inode.target
+            ino = inode.ino
+            content = inode.target
             if inode.is_directory:
                 listed = await files.metadata.query(ino, ListDirectory(ino, 0, MAX_PAGE_ITEMS))
                 queue += [(name + b"/" + each.name, each.inode) for each in listed.entries]

@@ -85,7 +85,8 @@ class Replica:
 def replicas(tmp_path: Path) -> Iterator[Any]:
     """Return a factory for empty replicas."""
     with ThreadPoolExecutor(1) as io:
-        machines, numbers = MetadataReplicaFactory(ReplicaContext(shared_cache(MiB), io)), itertools.count(1)
+        machines = MetadataReplicaFactory(ReplicaContext(shared_cache(MiB), io))
+        numbers = itertools.count(1)
         yield lambda: Replica(machines, tmp_path / f"{next(numbers):016x}")
     machines.close()
 

@@ -26,7 +26,8 @@ PREFIX = keys.prefix(1, 0)
 
 async def test_tombstones_of_a_drained_queue_disappear_without_further_writes(tmp_path: Path) -> None:
     """Every later scan of the queue would otherwise step over all of them."""
-    store, queue = KvStore(tmp_path, shared_cache(MiB), create=True), [number.to_bytes(8) for number in range(20_000)]
+    store = KvStore(tmp_path, shared_cache(MiB), create=True)
+    queue = [number.to_bytes(8) for number in range(20_000)]
     try:
         for value in (b"", None):
             store.write(dict.fromkeys(queue, value))
@@ -39,7 +40,8 @@ async def test_tombstones_of_a_drained_queue_disappear_without_further_writes(tm
 def test_view_does_not_seek_again_for_ranges_that_it_knows_to_be_empty(replica: Any) -> None:
     """Each of those seeks would step over the same tombstones."""
     replica.machine.kv_store.write({bytes((9, number)): b"" for number in (1, 200, 201)})
-    cursor, seeks = replica.machine.kv_store.create_view()._cursor, []
+    cursor = replica.machine.kv_store.create_view()._cursor
+    seeks = []
 
     class Counting:
         def __getattr__(self, name: str) -> Any:
@@ -52,7 +54,8 @@ def test_view_does_not_seek_again_for_ranges_that_it_knows_to_be_empty(replica: 
 
 
 def test_file_with_many_compacted_chunks_is_removed_in_bounded_steps(replica: Any) -> None:
-    store, ino = replica.machine.kv_store, replica.make(b"huge")
+    store = replica.machine.kv_store
+    ino = replica.make(b"huge")
     inode = Partition(store, 1, 0).inode(ino)
     inode.layout = 3 * MAX_SLICES_PER_STEP
     layouts = {PREFIX + keys.key(keys.CHUNK_LAYOUT, ino, chunk): bytes(8) for chunk in range(inode.layout)}

@@ -32,14 +32,18 @@ from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, Rel
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewMaintenance, RenewSession
 from tests.unit.fs.metaserver.conftest import KEEP, Replica
 
-WRITER, READER, THIRD = 1, 2, 3
+WRITER = 1
+READER = 2
+THIRD = 3
 
 
 class Leader:
     """A replica that passes requests to its `CacheHolders` as the service does, with a manual clock and timers."""
 
     def __init__(self, replica: Replica) -> None:
-        self.clock, self.replica, self.machine = ManualClock(), replica, replica.machine
+        self.clock = ManualClock()
+        self.replica = replica
+        self.machine = replica.machine
         self.machine._context = ReplicaContext(self.machine._context.cache, self.machine._context.io, self.clock)
         self.file = replica.make(b"file")
         self._timers: list[SimpleNamespace] = []
@@ -67,7 +71,8 @@ class Leader:
 
     def send(self, command: Command, session: int = WRITER, number: int = 0, *, cached: bool = False) -> list[bool]:
         """Apply a command, and return a list that is empty until the reply is sent."""
-        header, replied = RequestHeader(1, 1, 0, session, 1, number or next(self._numbers), cached=cached), []
+        header = RequestHeader(1, 1, 0, session, 1, number or next(self._numbers), cached=cached)
+        replied = []
         entry = state_machine.encode_header(header.pack(), self.replica.wall)
         outcome = self.machine.apply(self.machine.applied + 1, 1, entry, memoryview(encode(command)))
         self.machine.cache_holders(header).on_applied(header, command, outcome, lambda: replied.append(True))
@@ -104,7 +109,8 @@ def test_change_waits_for_the_acknowledgement_of_a_reader(leader: Leader, kind: 
         "acl": GetXattr(leader.file, b"system.posix_acl_access"),
     }
     leader.read(queries[kind])
-    answers, replied = leader.poll(), leader.chmod()
+    answers = leader.poll()
+    replied = leader.chmod()
     (invalidation,) = answers
     assert (invalidation.attributes, invalidation.names, replied) == ([leader.file], [], [])
     leader.poll(invalidation.term + 1, invalidation.number)
@@ -142,7 +148,8 @@ def test_unfinished_invalidation_delays_only_the_changes_of_its_inodes(
     leader.read(GetInode(ROOT_INO))
     first = leader.chmod()
     (slow,) = leader.poll()
-    overlapping, unrelated = leader.chmod(session=THIRD), leader.chmod(ROOT_INO)
+    overlapping = leader.chmod(session=THIRD)
+    unrelated = leader.chmod(ROOT_INO)
     (fast,) = leader.poll(slow.term, slow.number, unfinished=[leader.file])
     assert fast.attributes == [leader.file, ROOT_INO]
     for quarter in range(int(4 * seconds)):
@@ -266,6 +273,7 @@ def test_new_leader_waits_for_one_hold_if_there_is_another_mount(leader: Leader)
 def test_mount_learns_nothing_about_another_file_system(leader: Leader) -> None:
     leader.replica.do(FormatPartition(1, KEEP), filesystem=2)
     leader.read(GetInode(leader.file))
-    answers, replied = leader.poll(filesystem=2), leader.chmod()
+    answers = leader.poll(filesystem=2)
+    replied = leader.chmod()
     leader.poll(1, 1 << 40, filesystem=2)
     assert (answers[0].attributes, replied) == ([], [])

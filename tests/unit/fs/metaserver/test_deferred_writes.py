@@ -12,8 +12,10 @@ from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 
 @pytest.mark.parametrize("seed", range(5))
 def test_reads_see_deferred_writes_as_if_stored(replicas: Any, seed: int) -> None:
-    rng, keys = random.Random(seed), [bytes((9, number)) for number in range(30)]
-    model, engine = replicas().machine.kv_store, replicas().machine.kv_store
+    rng = random.Random(seed)
+    keys = [bytes((9, number)) for number in range(30)]
+    model = replicas().machine.kv_store
+    engine = replicas().machine.kv_store
     for each in (model, engine):
         each.write(dict.fromkeys(keys[::2], b"old"))
     backlog = DeferredWrites(engine)

@@ -159,7 +159,8 @@ def test_deleted_claims_of_a_busy_tenant_give_way_before_the_disk_is_full(
         replica.do(SetXattr(claim, b"user.a", bytes(size), 1))
         replica.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
     store = SimpleNamespace(full=False, used=GiB, pressure=0)
-    call, numbers = serve(replica, store), itertools.count(1)
+    call = serve(replica, store)
+    numbers = itertools.count(1)
 
     def maintain() -> list[int]:
         while call(0, GetSpace()).trash_due:
@@ -177,7 +178,8 @@ async def test_nearly_full_disk_stops_the_claims_with_the_most_metadata_first(re
         return call(next(numbers), message)
 
     def growth_errors(claim: int) -> set[int]:
-        name, page = b"%d" % next(numbers), next(numbers)
+        name = b"%d" % next(numbers)
+        page = next(numbers)
         commands = [
             CreateInode(claim, name, stat.S_IFLNK, 0, 0, 0, 1, target=b"x"),
             Link(files[claim], claim, name + b".link", 1),
@@ -187,7 +189,9 @@ async def test_nearly_full_disk_stops_the_claims_with_the_most_metadata_first(re
         return {send(each).errno for each in commands}
 
     store = SimpleNamespace(full=False, used=100_000, pressure=0)
-    call, numbers, files = serve(replica, store), itertools.count(1), {}
+    call = serve(replica, store)
+    numbers = itertools.count(1)
+    files = {}
     for name, size in ((b"large", 60_000), (b"medium", 30_000), (b"small", 10)):
         replica.do(CreateQuotaDirectory(name, 0o777, 1, 0, 0))
         claim = replica.ask(GetQuotaDirectory(name)).quota_dir.ino
@@ -240,7 +244,8 @@ def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica:
         return int(call(number, message).errno)
 
     store = SimpleNamespace(full=False, pressure=0)
-    call, ino = serve(replica, store), replica.make(b"old")
+    call = serve(replica, store)
+    ino = replica.make(b"old")
     first, second = (CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1) for name in (b"first", b"second"))
     assert send(1, first) == send(2, SetXattr(ino, b"user.a", b"1", 1)) == send(0, GetWriteBudget(0)) == 0
     store.full = True

@@ -89,7 +89,8 @@ def test_hole_punching_and_truncation_work_although_they_uncover_overwritten_dat
 
 
 def test_number_of_ranges_is_limited_and_every_promise_is_kept(replica: Any) -> None:
-    ino, offsets = replica.make(b"file"), [number * MiB for number in range(2 * MAX_PREALLOCATED_RANGES, 0, -1)]
+    ino = replica.make(b"file")
+    offsets = [number * MiB for number in range(2 * MAX_PREALLOCATED_RANGES, 0, -1)]
     for offset in offsets:
         replica.do(preallocate(ino, offset, 3 * BLOCK_SIZE))
     for offset in offsets:
@@ -119,7 +120,8 @@ def test_check_finds_wrong_preallocation(replica: Any) -> None:
     ino = replica.make(b"file")
     replica.do(write(ino, 0, MiB))
     inode = replica.do(preallocate(ino, 0, MiB)).inode
-    inode.stored_in_preallocated, inode.preallocated = 0, ((0, 4096), (4096, MiB))
+    inode.stored_in_preallocated = 0
+    inode.preallocated = ((0, 4096), (4096, MiB))
     replica.machine.kv_store.write({keys.prefix(1, 0) + keys.key(keys.INODE, ino): encode(inode)})
     assert len([what for _, what in problems(replica) if "preallocated ranges" in what]) == 2
 
@@ -127,12 +129,17 @@ def test_check_finds_wrong_preallocation(replica: Any) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_random_operations_agree_with_a_set_of_blocks(replica: Any, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(slices, "MAX_SLICES_PER_STEP", 3)
-    rng, ino, unit = random.Random(seed), replica.make(b"file"), CHUNK_SIZE // 8
-    promised, written = set[int](), set[int]()
+    rng = random.Random(seed)
+    ino = replica.make(b"file")
+    unit = CHUNK_SIZE // 8
+    promised = set[int]()
+    written = set[int]()
     for number in range(100):
-        first, kind = rng.randrange(40), rng.choice(("write", "write", "allocate", "zero", "punch", "truncate"))
+        first = rng.randrange(40)
+        kind = rng.choice(("write", "write", "allocate", "zero", "punch", "truncate"))
         count = rng.randint(1, 8 - first % 8 if kind == "write" else 20)
-        units, before = set(range(first, first + count)), replica.ask(GetInode(ino)).inode
+        units = set(range(first, first + count))
+        before = replica.ask(GetInode(ino)).inode
         if kind == "write":
             replica.do(write(ino, first * unit, count * unit, number))
             written |= units
@@ -140,10 +147,12 @@ def test_random_operations_agree_with_a_set_of_blocks(replica: Any, monkeypatch:
         elif kind == "truncate":
             finish(replica, SetAttributes(ino, 1, size=first * unit))
             if first * unit <= before.size:
-                promised, written = promised & set(range(first)), written & set(range(first))
+                promised = promised & set(range(first))
+                written = written & set(range(first))
         elif kind == "punch":
             finish(replica, punch(ino, first * unit, count * unit))
-            promised, written = promised - units, written - units
+            promised = promised - units
+            written = written - units
         else:
             keep_size = rng.random() < 0.5
             finish(replica, preallocate(ino, first * unit, count * unit, keep_size=keep_size, clear=kind == "zero"))

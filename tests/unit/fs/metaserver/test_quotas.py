@@ -55,9 +55,11 @@ def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
 
 
 def test_usage_is_charged_to_quota_directory_and_file_system(replica: Any) -> None:
-    top, other = tree(replica, b"a", 100, 4), tree(replica, b"b", 100)
+    top = tree(replica, b"a", 100, 4)
+    other = tree(replica, b"b", 100)
     directory = replica.make(b"folder", DIRECTORY, top)
-    one, two = replica.make(b"one", parent=directory), replica.make(b"two", parent=top)
+    one = replica.make(b"one", parent=directory)
+    two = replica.make(b"two", parent=top)
     assert replica.do(CreateInode(directory, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
     assert [write(replica, one, 60), write(replica, two, 41), write(replica, two, 40)] == [0, errno.ENOSPC, 0]
     assert not write(replica, replica.make(b"one", parent=other), 100)
@@ -91,7 +93,8 @@ def test_temporary_files_count_until_they_are_closed_linked_or_swept(replica: An
 
 def test_a_removed_file_counts_again_when_it_grows_or_is_reported_open(replica: Any) -> None:
     top = tree(replica, b"a", 100)
-    held, growing = replica.make(b"held", parent=top), replica.make(b"growing", parent=top)
+    held = replica.make(b"held", parent=top)
+    growing = replica.make(b"growing", parent=top)
     for node, name in ((held, b"held"), (growing, b"growing")):
         write(replica, node, 40)
         replica.do(Remove(top, name, False, 1))
@@ -115,8 +118,10 @@ def test_each_hard_link_counts_as_a_file(replica: Any) -> None:
 
 
 def test_extended_attributes_are_charged_to_the_quota(replica: Any) -> None:
-    top, size = tree(replica, b"a", 1000), len(b"user.x") + 600 + XATTR_OVERHEAD
-    one, two = replica.make(b"one", parent=top), replica.make(b"two", parent=top)
+    top = tree(replica, b"a", 1000)
+    size = len(b"user.x") + 600 + XATTR_OVERHEAD
+    one = replica.make(b"one", parent=top)
+    two = replica.make(b"two", parent=top)
     assert [replica.do(SetXattr(node, b"user.x", bytes(600), 1)).errno for node in (one, two)] == [0, errno.ENOSPC]
     assert replica.ask(GetUsage(top)).usage.bytes == size and not problems(replica)
     replica.do(Remove(top, b"one", False, 1))
@@ -162,8 +167,10 @@ def test_number_of_locks_per_quota_directory_is_limited(replica: Any, monkeypatc
 
 
 def test_links_and_renames_across_or_of_quota_directories_are_rejected(replica: Any) -> None:
-    top, other = tree(replica, b"a"), tree(replica, b"b")
-    inside, outside = replica.make(b"in", parent=top), replica.make(b"out")
+    top = tree(replica, b"a")
+    other = tree(replica, b"b")
+    inside = replica.make(b"in", parent=top)
+    outside = replica.make(b"out")
     replica.make(b"plain", DIRECTORY)
     for command, expected in (
         (Link(inside, other, b"x", 1), errno.EXDEV),
@@ -207,7 +214,8 @@ def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica
     assert replica.ask(GetQuotaDirectory(b"a")).quota_dir.ino == again
     replica.do(DeleteQuotaDirectory(again, 1))
 
-    objects, steps = set(), 0
+    objects = set()
+    steps = 0
     while (due := replica.ask(GetGcWork())).garbage or due.inodes_due:
         objects |= {(each.ino, each.file_slice.offset) for each in due.garbage}
         assert not replica.do(CollectGarbage([each.key for each in due.garbage])).errno
@@ -224,7 +232,8 @@ def test_deleted_files_that_wait_for_collection_are_limited(
     replica: Any, monkeypatch: pytest.MonkeyPatch, allowance: str, leased: bool
 ) -> None:
     monkeypatch.setattr(model, allowance, 0)
-    top, other = tree(replica, b"a", 100, 2), tree(replica, b"b", 100, 2)
+    top = tree(replica, b"a", 100, 2)
+    other = tree(replica, b"b", 100, 2)
     for count in (1, 2, 3):
         ino = replica.make(b"file", parent=top)
         assert not write(replica, ino, 50)

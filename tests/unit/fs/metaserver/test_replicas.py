@@ -48,7 +48,8 @@ def test_range_scan_includes_start_and_excludes_end_in_both_directions(replica: 
 
 async def test_replica_recovers_to_last_checkpoint_after_crash(replica: Any, tmp_path: Path) -> None:
     fill(replica, 5)
-    index, before = await replica.machine.checkpoint(), replica.everything()
+    index = await replica.machine.checkpoint()
+    before = replica.everything()
     fill(replica, 5, 5)
     shutil.copytree(replica.path, tmp_path / "crashed")
     # This file is rewritten without a sync at every start, so a crash can leave it empty.
@@ -62,10 +63,13 @@ async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_
 ) -> None:
     fill(replica, 300)
     replica.do(FormatPartition(1, 60), filesystem=3)
-    source, target = await replica.machine.snapshot(), replicas()
+    source = await replica.machine.snapshot()
+    target = replicas()
     target.do(FormatPartition(1, 60), filesystem=2)
     outgoing = await target.machine.snapshot()
-    sink, pieces, states = await target.machine.restore(), [], {}
+    sink = await target.machine.restore()
+    pieces = []
+    states = {}
     async for piece in source.pieces():
         states[replica.machine.applied] = replica.everything()
         pieces.append(piece)
@@ -87,8 +91,10 @@ async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_
 
 async def test_raft_snapshot_ends_although_each_command_appends_to_the_database(replica: Any, replicas: Any) -> None:
     """Check that a transfer ends under writes of extended attributes, whose keys sort last in the database."""
-    source, target = await replica.machine.snapshot(), replicas()
-    sink, count = await target.machine.restore(), 0
+    source = await replica.machine.snapshot()
+    target = replicas()
+    sink = await target.machine.restore()
+    count = 0
     async for piece in source.pieces():
         await sink.piece(piece)
         sent = replica.everything()
@@ -100,8 +106,10 @@ async def test_raft_snapshot_ends_although_each_command_appends_to_the_database(
 
 async def test_raft_snapshot_lacks_a_partition_that_is_dropped_after_it_was_sent(replica: Any, replicas: Any) -> None:
     fill(replica, 150)
-    source, target = await replica.machine.snapshot(), replicas()
-    sink, pieces = await target.machine.restore(), source.pieces()
+    source = await replica.machine.snapshot()
+    target = replicas()
+    sink = await target.machine.restore()
+    pieces = source.pieces()
     await sink.piece(await anext(pieces))
     fill(replica, 5, 150)
     replica.do(DropPartition())
@@ -128,12 +136,15 @@ async def test_bytes_that_wait_for_a_slow_receiver_are_limited(
 
 
 async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
-    target, other = replicas(), replicas()
+    target = replicas()
+    other = replicas()
     other.do(FormatPartition(1, 60))
     fill(other, 3)
     await other.machine.checkpoint()
-    before, tables = other.everything(), {path: path.read_bytes() for path in other.path.rglob("*.sst")}
-    source, sink = await replica.machine.snapshot(), await target.machine.restore()
+    before = other.everything()
+    tables = {path: path.read_bytes() for path in other.path.rglob("*.sst")}
+    source = await replica.machine.snapshot()
+    sink = await target.machine.restore()
     for piece in await pieces_of(source):
         await sink.piece(piece)
     await sink.commit(source.index)
@@ -144,8 +155,10 @@ async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, 
 @pytest.mark.parametrize("damage", ["changed", "truncated"])
 async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas: Any, damage: str) -> None:
     fill(replica, 150)
-    source, target = await replica.machine.snapshot(), replicas()
-    before, sink = target.everything(), await target.machine.restore()
+    source = await replica.machine.snapshot()
+    target = replicas()
+    before = target.everything()
+    sink = await target.machine.restore()
     first, *others = await pieces_of(source)
     with pytest.raises(Corruption):
         await sink.piece(first if damage == "truncated" else SnapshotPiece(first.name, 0, first.data[:-1] + b"?"))
@@ -187,7 +200,8 @@ async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> 
 
 
 def test_log_entry_of_newer_version_raises_and_changes_nothing(replica: Any) -> None:
-    header, before = state_machine.encode_header(RequestHeader(1, 1, 0, 1).pack(), 0), replica.everything()
+    header = state_machine.encode_header(RequestHeader(1, 1, 0, 1).pack(), 0)
+    before = replica.everything()
     for entry in ((header, encode([63, 1])), (b"\2" + header[1:], encode(RenewSession()))):
         with pytest.raises(NewerVersion):
             replica.machine.apply(replica.machine.applied + 1, 1, entry[0], memoryview(entry[1]))

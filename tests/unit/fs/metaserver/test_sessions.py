@@ -100,7 +100,8 @@ def test_lock_ranges_of_one_owner_are_split_and_merged(replica: Any) -> None:
 
 
 def test_session_that_lost_expired_lock_cannot_write_until_it_closes_file(replica: Any) -> None:
-    wanted, unwanted = replica.make(b"wanted"), replica.make(b"unwanted")
+    wanted = replica.make(b"wanted")
+    unwanted = replica.make(b"unwanted")
     for node in (wanted, unwanted):
         replica.do(SetLock(node, lock()))
     replica.wait(int(SESSION_TTL))

@@ -77,8 +77,10 @@ def test_slices_show_latest_writes_and_no_object_leaks(
     models: dict[int, list[int]] = {node: [] for node in nodes}
     written = set()
     for number in range(1, 200):
-        node, start = rng.choice(nodes), rng.randrange(32)
-        model, chance = models[node], rng.random()
+        node = rng.choice(nodes)
+        start = rng.randrange(32)
+        model = models[node]
+        chance = rng.random()
         if chance < 0.7:
             end = rng.randint(start + 1, start // 8 * 8 + 8)
             replica.do(Write(node, [record(start * UNIT, (end - start) * UNIT, number)], 1))
@@ -130,7 +132,8 @@ def test_each_truncation_step_removes_bounded_number_of_slices(
     replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
 ) -> None:
     monkeypatch.setattr(slices, "MAX_SLICES_PER_CHUNK_STEP", 16)
-    node, start = replica.make(b"log"), chunk * CHUNK_SIZE
+    node = replica.make(b"log")
+    start = chunk * CHUNK_SIZE
     replica.do(Write(node, [record(start + n, 1, n) for n in range(128)], 1))
     finish(replica, SetAttributes(node, 1, size=start + 1))
     assert replica.ask(GetInode(node)).inode.stored_bytes >= 128 - 16
@@ -157,7 +160,8 @@ def test_invalid_slices_are_rejected(replica: Any, wrong: Slice) -> None:
 
 
 def test_unlinked_file_is_kept_while_reported_open(replica: Any) -> None:
-    held, forgotten = replica.make(b"held"), replica.make(b"forgotten")
+    held = replica.make(b"held")
+    forgotten = replica.make(b"forgotten")
     for name in (b"held", b"forgotten"):
         replica.do(Remove(ROOT_INO, name, False, 1))
     replica.wait(50)

@@ -44,7 +44,8 @@ class Rig:
     """An object server on a local directory, with helpers to create clients."""
 
     def __init__(self, folder: Path) -> None:
-        self.data, self.keyring = folder / "data", Keyring.generate()
+        self.data = folder / "data"
+        self.keyring = Keyring.generate()
         self.data.mkdir()
         self.keyring.save(folder / "keyring")
         self.config = ObjectServerConfig(
@@ -79,7 +80,9 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
 
 
 async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, administrator, large = rig.store(6), rig.store(0), bytes(range(256)) * (4 * MiB // 256)
+    store = rig.store(6)
+    administrator = rig.store(0)
+    large = bytes(range(256)) * (4 * MiB // 256)
     names = [f"{6:016x}/2_{number}_0_0" for number in range(3)]
     await asyncio.gather(*(store.put(name, large) for name in names * 2))
     assert await store.get(names[0], 0, 4 * MiB) == large and await store.get(NAME, 8, 5) == b"89"
@@ -106,7 +109,8 @@ async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> Non
     await rig.server.stop()
     rig.server = ObjectServer(rig.config)
     await rig.server.start()
-    released, other = rig.store(6), rig.store(5)
+    released = rig.store(6)
+    other = rig.store(5)
     for refused in (
         released.get(NAME, 0, 1),
         released.delete([NAME]),
@@ -128,7 +132,9 @@ async def test_server_survives_garbage_collection_of_closed_connections(rig: Rig
 
 
 async def test_token_is_limited_to_its_file_system_session_and_rights(rig: Rig) -> None:
-    stranger, reader, other = rig.store(5, scope="filesystem:2"), rig.store(5, rights="r"), rig.store(6)
+    stranger = rig.store(5, scope="filesystem:2")
+    reader = rig.store(5, rights="r")
+    other = rig.store(6)
     for refused in (
         stranger.get(NAME, 0, 1), stranger.put(NAME, b"x"), stranger.delete([NAME]),
         rig.store(0, scope="filesystem:2").clear(), rig.store(5, scope="volume:1").get(NAME, 0, 1),
@@ -168,7 +174,8 @@ async def test_object_corrupted_in_transit_is_not_stored(rig: Rig) -> None:
 
 
 async def test_client_resolves_name_again_after_timeout(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    addresses, resolve = ["127.0.0.2"], socket.getaddrinfo
+    addresses = ["127.0.0.2"]
+    resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *rest, **more: resolve(addresses[-1], *rest, **more))
     monkeypatch.setattr(objectserver_client, "TIMEOUT", 0.5)
     store = rig.store(5, host="store.invalid")
@@ -195,7 +202,10 @@ def test_object_server_location_must_be_host_and_port(wrong: str) -> None:
 
 
 async def test_one_way_get_requests_are_not_executed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, disk, waiting, get = rig.store(5), asyncio.Event(), [], directory.DirectoryStore.get
+    store = rig.store(5)
+    disk = asyncio.Event()
+    waiting = []
+    get = directory.DirectoryStore.get
 
     async def slow(*arguments: Any) -> bytes:
         waiting.append(arguments)
@@ -222,7 +232,8 @@ async def test_slow_reader_uses_bounded_memory_and_does_not_block_others(rig: Ri
     await rig.store(5).put(NAME, large)
     service = ObjectService(DirectoryBackend(rig.data))
     service.register(server := Server(verifier=None))
-    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
+    port = await server.start("127.0.0.1", 0)
+    ask = protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
     with ExitStack() as sockets:
         try:
             for number in range(1, 5):
@@ -245,7 +256,8 @@ async def test_client_that_never_reads_replies_is_disconnected(rig: Rig) -> None
     """Otherwise two hung machines would permanently limit all other clients to the minimum buffer size."""
     await rig.store(5).put(NAME, bytes(4 * MiB))
     ObjectService(DirectoryBackend(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
-    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
+    port = await server.start("127.0.0.1", 0)
+    ask = protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
     try:
         with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as slow:
             slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(8)))

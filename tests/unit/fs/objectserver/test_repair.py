@@ -105,7 +105,8 @@ async def test_damaged_objects_are_reported_and_a_lost_mark_is_written_again() -
 async def test_an_interrupted_rebuild_never_leaves_a_partial_index() -> None:
     blocks, _, directory = await made(2 * STRIPE)
     expected = dict.fromkeys(await fill(directory, "n" * 300, data := b"d" * 9 * B), data)
-    blocks, crashes = blocks.successor(), list[MemoryBlocks]()
+    blocks = blocks.successor()
+    crashes = list[MemoryBlocks]()
 
     async def crash(kind: str, offset: int, length: int) -> None:
         if kind == "write":

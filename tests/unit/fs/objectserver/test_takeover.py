@@ -30,7 +30,8 @@ NAME = f"{5:016x}/old"
 
 
 class Blocks(MemoryBlocks):
-    volume_id, epoch = 7, 0
+    volume_id = 7
+    epoch = 0
 
     async def close(self, grace: float) -> None:
         pass
@@ -38,7 +39,9 @@ class Blocks(MemoryBlocks):
 
 class Mds:
     def __init__(self, rig: Rig, caller: str) -> None:
-        self.namespace, self._rig, self._caller = self, rig, caller
+        self.namespace = self
+        self._rig = rig
+        self._caller = caller
 
     async def GetVolume(self, request: Any, timeout: float) -> Any:
         if self._caller in self._rig.cut_off:
@@ -67,7 +70,10 @@ class Rig:
 
     def __init__(self) -> None:
         self.first, self.second = (f"127.0.0.1:{port}" for port in free_ports(2))
-        self.attached, self.epoch, self.blocks, self.cut_off = "", 0, Blocks(GiB), set[str]()
+        self.attached = ""
+        self.epoch = 0
+        self.blocks = Blocks(GiB)
+        self.cut_off = set[str]()
         self.servers: dict[str, ObjectServer] = {}
         self.pools: list[ChannelPool] = []
 
@@ -145,7 +151,9 @@ async def test_server_that_cannot_open_attached_volume_loses_it(rig: Rig) -> Non
 
 
 async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
-    stall, store, epoch = rig.stall("read"), rig.store(rig.first), rig.epoch
+    stall = rig.stall("read")
+    store = rig.store(rig.first)
+    epoch = rig.epoch
     reads = asyncio.gather(
         *(store.get(NAME, 0, 9) for _ in range(daemon._MAX_INFLIGHT_REQUESTS)), return_exceptions=True
     )
@@ -160,7 +168,9 @@ async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
 
 @pytest.mark.parametrize("size", [1, MAX_OBJECT_SIZE])
 async def test_reads_and_deletes_work_while_puts_wait_for_full_pool(rig: Rig, size: int) -> None:
-    stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
+    stall = rig.stall("write")
+    store = rig.store(rig.first)
+    data = bytes(size)
     puts: list[asyncio.Task[None]] = []
     # The footer of a large object is written separately.
     writes = 1 if size == 1 else 2

@@ -127,7 +127,8 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
             await store.close()
             outcomes.append((copy, found))
         blocks, found = chance.choice(outcomes[len(outcomes) // 2 :])
-        blocks.size, blocks.chance = blocks.size + 100 * B, chance
+        blocks.size = blocks.size + 100 * B
+        blocks.chance = chance
         possible.update({name: [found.get(name)] for name in possible})
         crashes.clear()
 
@@ -353,7 +354,9 @@ async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.Mo
         await directory.delete(mine[::2])
 
     await asyncio.gather(*(work(names[n::6]) for n in range(6)))
-    blocks.before, blocks.lingering, blocks.chance = None, 0, None
+    blocks.before = None
+    blocks.lingering = 0
+    blocks.chance = None
     assert await content(directory) == {name: name.encode() for n in range(6) for name in names[n::6][1::2]}
     monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 1000)
     await audit(store)
@@ -377,7 +380,8 @@ async def test_open_rejects_foreign_or_damaged_volume_without_writing(damage: st
     blocks, _, directory = await made(2 * STRIPE)
     await fill(directory, data=bytes(9 * B))
     blocks = blocks.successor()
-    first, rest = blocks.content[0], {n: block for n, block in blocks.content.items() if n}
+    first = blocks.content[0]
+    rest = {n: block for n, block in blocks.content.items() if n}
     blocks.content = {
         "foreign": {0: b"x" * B},
         "foreign further on": {16: b"x" * B},
@@ -464,7 +468,9 @@ async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
     stored = {f"o{number}": b"x" * 100 for number in range(130)}
     for name, data in stored.items():
         await store.store_for(1).put(name, data)
-    layout, used, length = Layout(), store._pages._used, store._pages.count
+    layout = Layout()
+    used = store._pages._used
+    length = store._pages.count
     assert 0 < used < layout.lap - 2 and length < 15
 
     async def open_without(block: int) -> ObjectStore:
@@ -515,7 +521,9 @@ async def test_close_fails_pending_calls_without_waiting_or_writing() -> None:
 async def test_fragmented_object_io_has_bounded_concurrency() -> None:
     blocks, _, directory = await made(2 * STRIPE)
     await directory.delete((await fill(directory))[::2])
-    data, flying, limit = random.randbytes(150 * B), 0, 0
+    data = random.randbytes(150 * B)
+    flying = 0
+    limit = 0
 
     async def before(*_: object) -> None:
         nonlocal flying, limit

@@ -66,7 +66,8 @@ class ChangedBlocks:
 
     def record(self, chunk: int, offset: int, length: int) -> None:
         """Record that a byte range of a chunk has changed."""
-        first, end = offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE)
+        first = offset // BLOCK_SIZE
+        end = -(-(offset + length) // BLOCK_SIZE)
         self._newest[chunk] = self._newest.get(chunk, 0) | (1 << end) - (1 << first)
 
     def covers(self, after: int) -> bool:

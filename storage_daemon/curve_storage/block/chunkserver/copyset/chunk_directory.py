@@ -164,10 +164,13 @@ class ChunkDirectory:
         self.removed = False
         self.replacements += 1
         self._snapshot_indexes = {}
-        self.held, self._spare, self.has_unsynced_names = set(), set(), True
+        self.held = set()
+        self._spare = set()
+        self.has_unsynced_names = True
         listed = set(meta.chunks)
         missing_chunks = set(meta.missing_chunks)
-        present, newer = set(), []
+        present = set()
+        newer = []
         for name in os.listdir(self.path):
             if not name.startswith(PREFIXES):
                 continue
@@ -412,7 +415,8 @@ class ChunkDirectory:
         A peer that has applied that index has current copies. If it is unknown, the result is at least `now`, the log
         index that this replica has applied.
         """
-        chunk_file, unknown = self._chunks.get(chunk), max(now, self._snapshot_indexes.get(chunk, 0))
+        chunk_file = self._chunks.get(chunk)
+        unknown = max(now, self._snapshot_indexes.get(chunk, 0))
         if chunk in self.missing_chunks or (
             chunk_file is not None and chunk_file.bad.issuperset(blocks) and chunk_file.corrupted.isdisjoint(blocks)
         ):
@@ -471,7 +475,8 @@ class ChunkDirectory:
         Raises:
             DiskFailed: The link or the rename failed.
         """
-        chunk_file, path = self._chunks[chunk], self.path / received.name
+        chunk_file = self._chunks[chunk]
+        path = self.path / received.name
         # The name starts with another prefix, so cleanup after a crash only unlinks it and does not recycle a file
         # still in use. The rest of the name tells the pool whether it is a layer.
         old_path = received.with_name(f"replaced_{received.name}")
@@ -530,7 +535,8 @@ class ChunkDirectory:
 
     def take_dirty(self) -> list[ChunkFile]:
         """Return and clear the list of chunks changed since the last call. The caller must `flush` and sync each."""
-        taken, self._dirty = self._dirty, []
+        taken = self._dirty
+        self._dirty = []
         return taken
 
     def flush(self, chunk: ChunkFile) -> bool:

@@ -108,7 +108,8 @@ def delete_volume(volume: int, chunks: Iterable[int], expired: Iterable[int] = (
 def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[int], Sequence[int]]:
     """Decode a DELETE_VOLUME command into the volume, its chunk IDs, and old deleted volumes that can be forgotten."""
     (volume,) = _VOLUME.unpack_from(header, PREFIX.size)
-    chunks, expired = array("Q"), array("Q")
+    chunks = array("Q")
+    expired = array("Q")
     chunks.frombytes(bytes(payload))
     expired.frombytes(header[PREFIX.size + _VOLUME.size :])
     return volume, chunks, expired

@@ -104,8 +104,10 @@ class DeferredWrites:
         Returns:
             The resulting data, and those of the unreadable blocks in `bad` that no write has replaced.
         """
-        data, unknown = bytearray(stored), set(bad)
-        first, end = offset // BLOCK_SIZE, (offset + len(data)) // BLOCK_SIZE
+        data = bytearray(stored)
+        unknown = set(bad)
+        first = offset // BLOCK_SIZE
+        end = (offset + len(data)) // BLOCK_SIZE
         for change in (*earlier, *self._changes.get(chunk, ())):
             for block in range(max(first, change.blocks.start), min(end, change.blocks.stop)):
                 if change.is_unknown:

@@ -100,7 +100,8 @@ class ExternalPayloads:
     def place(self, entry: LogEntry, unapplied: Sequence[LogEntry]) -> ChunkPayloadWrite | None:
         if commands.operation(entry.header) != commands.WRITE:
             return None
-        meta, replica = commands.parse_chunk_meta(entry.header), self._replica
+        meta = commands.parse_chunk_meta(entry.header)
+        replica = self._replica
         chunks = replica.chunks
         if not self._goes_to_chunk_file(meta) or self._is_reserved(meta):
             return None
@@ -117,7 +118,8 @@ class ExternalPayloads:
             # Applying the entry deals with a full or failed disk.
             self._release_if_unused(meta.chunk)
             return None
-        write.sync_directory, chunks.has_unsynced_names = chunks.has_unsynced_names, False
+        write.sync_directory = chunks.has_unsynced_names
+        chunks.has_unsynced_names = False
         self._add(entry, meta, write.reference)
         return write
 
@@ -199,7 +201,9 @@ class ExternalPayloads:
 
     def reset(self) -> None:
         """Forget all chunk ranges reserved for log entries, when the replica loads a checkpoint or a Raft snapshot."""
-        self.placed, self._discarded, self.awaits_checkpoint = {}, {}, False
+        self.placed = {}
+        self._discarded = {}
+        self.awaits_checkpoint = False
 
     def on_removed(self) -> None:
         """Drop the reference to the removed replica, so that reference counting frees its tables.
@@ -212,16 +216,19 @@ class ExternalPayloads:
     # ---- Sending
 
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
-        meta, expected = commands.parse_chunk_meta(entry.header), reference_of(entry)
+        meta = commands.parse_chunk_meta(entry.header)
+        expected = reference_of(entry)
         # The replica can be removed during the read.
         replica = self._replica
-        path, loop = replica.chunks.path / chunk_file_name(meta.chunk), asyncio.get_running_loop()
+        path = replica.chunks.path / chunk_file_name(meta.chunk)
+        loop = asyncio.get_running_loop()
         data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if wrong and await replica.try_repair(entry.index, meta.chunk, wrong):
             data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if not wrong:
             return entry.header, data, 0
-        missing, view = sum(1 << block for block in wrong), memoryview(data)
+        missing = sum(1 << block for block in wrong)
+        view = memoryview(data)
         intact = extents((mask_of(meta.offset, meta.length) ^ missing) >> meta.offset // BLOCK_SIZE)
         payload = b"".join([view[at : at + size] for at, size in intact])
         return commands.incomplete_write(meta, missing), payload, missing
@@ -229,7 +236,8 @@ class ExternalPayloads:
 
 def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
     """Read a write's range with blocking I/O. Return the data, and the blocks that lack the `expected` checksums."""
-    first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
+    first = meta.offset // BLOCK_SIZE
+    count = meta.length // BLOCK_SIZE
     try:
         handle = FileHandle(path)
     except FileNotFoundError:

@@ -161,9 +161,12 @@ def decode_stack(encoded: bytes) -> LayerStack:
     """Parse the list of a chunk's layers and their block masks, which `LayerStack.encode` wrote for a checkpoint."""
     chunk, volume, origin, versions, layers = msgspec.msgpack.decode(encoded)
     stack = LayerStack(chunk, volume)
-    stack.origin, stack.versions, stack.encoded = Origin._make(origin) if origin else None, versions, encoded
+    stack.origin = Origin._make(origin) if origin else None
+    stack.versions = versions
+    stack.encoded = encoded
     for file, birth, bitmaps in layers:
-        layer, masks = Layer(file, birth), [to_mask(bitmap) for bitmap in bitmaps]
+        layer = Layer(file, birth)
+        masks = [to_mask(bitmap) for bitmap in bitmaps]
         if is_layer(file):
             layer.assign(masks[0], masks[1] ^ masks[0], masks[2] ^ masks[0])
         else:

@@ -87,7 +87,8 @@ class LayerTable:
         """
         stack = self.stacks.get(chunk)
         if stack is None:
-            stack, older = LayerStack(chunk, volume), self.volumes[volume].older_chunks
+            stack = LayerStack(chunk, volume)
+            older = self.volumes[volume].older_chunks
             if older is None or chunk in older:
                 stack.layers.append(Layer(chunk, 0, ALL_BLOCKS))
         return stack
@@ -132,7 +133,9 @@ class LayerTable:
             origin = stack.origin
             if origin is None or view < origin.sn:
                 return found
-            chunk, volume, view = origin.chunk, origin.volume, origin.snapshot
+            chunk = origin.chunk
+            volume = origin.volume
+            view = origin.snapshot
 
     def destination(self, chunk: int, volume: int, offset: int, length: int) -> int:
         """Return the ID of the file to which a write to a range of a chunk would go now.
@@ -157,7 +160,9 @@ class LayerTable:
         stack = self.stacks.get(chunk)
         if stack is None:
             return None
-        layers, origin, snapshots = stack.layers, stack.origin, self._retained(stack)
+        layers = stack.layers
+        origin = stack.origin
+        snapshots = self._retained(stack)
         if origin is not None:
             visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
             if origin.flatten or not visible:
@@ -177,7 +182,8 @@ class LayerTable:
 
     def _retained(self, stack: LayerStack) -> list[int]:
         """Return the snapshots of a chunk that must be preserved, including deleted ones that clones still read."""
-        live, clones = self.volumes[stack.volume].live, self._clones.get(stack.chunk)
+        live = self.volumes[stack.volume].live
+        clones = self._clones.get(stack.chunk)
         return sorted({*live, *clones.values()}) if clones else live
 
     def _is_empty(self, stack: LayerStack) -> bool:
@@ -224,14 +230,16 @@ class LayerTable:
         """Mark the volume's cloned chunks, so that the leader copies their sources' blocks into them."""
         for stack in self.stacks_of(volume):
             if stack.origin is not None:
-                stack.origin, stack.encoded = stack.origin._replace(flatten=True), b""
+                stack.origin = stack.origin._replace(flatten=True)
+                stack.encoded = b""
                 self._nominate(stack)
 
     # ---- Commands that change files
 
     def write(self, files: ChunkFiles, chunk: int, volume: int, offset: int, data: Buffer) -> None:
         """Write to a chunk's current contents, adding a file (layer) if a snapshot or clone shares the others."""
-        stack, blocks = self.stack(chunk, volume), mask_of(offset, len(data))
+        stack = self.stack(chunk, volume)
+        blocks = mask_of(offset, len(data))
         position = self._prepare_change(stack)
         files.write_file(stack.layers[position].file, volume, self.volumes[volume].sn, offset, data)
         self._assign(files, stack, position, len(stack.layers), blocks, blocks)
@@ -263,11 +271,14 @@ class LayerTable:
             if move.source not in ids:
                 return
             top = ids.index(move.source)
-            position, blocks = stack.tier_start(top, self._retained(stack)), move.blocks & stack.layers[top].owned
+            position = stack.tier_start(top, self._retained(stack))
+            blocks = move.blocks & stack.layers[top].owned
         elif stack.origin is not None:
             if move.chunk not in ids:
                 stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
-            position, top, blocks = 0, 0, move.blocks & ~stack.layers[0].owned
+            position = 0
+            top = 0
+            blocks = move.blocks & ~stack.layers[0].owned
         else:
             return
         target = stack.layers[position]
@@ -292,7 +303,8 @@ class LayerTable:
 
     def _prepare_change(self, stack: LayerStack) -> int:
         """Record a change to the present view, and return the position of the layer for it, adding one if needed."""
-        sn, snapshots = self.volumes[stack.volume].sn, self._retained(stack)
+        sn = self.volumes[stack.volume].sn
+        snapshots = self._retained(stack)
         if stack.chunk not in self.stacks:
             self._add(stack)
         stack.record_change(sn, snapshots)
@@ -317,7 +329,8 @@ class LayerTable:
             self._update(files, layer, layer.owned & ~blocks, layer.data & ~blocks)
             if not layer.owned:
                 stack.layers.remove(layer)
-        zeros, owned = blocks ^ data, target.owned | blocks
+        zeros = blocks ^ data
+        owned = target.owned | blocks
         if target.file != stack.chunk:
             self._update(files, target, owned, (target.data | blocks) ^ zeros)
             return
@@ -348,7 +361,8 @@ class LayerTable:
 
     def _detach(self, stack: LayerStack) -> None:
         """End a chunk's dependency on its origin, whose layers may then be merged."""
-        origin, stack.origin = stack.origin, None
+        origin = stack.origin
+        stack.origin = None
         if origin is not None:
             self.dependent_chunks -= 1
             del self._clones[origin.chunk][stack.chunk]
@@ -377,11 +391,15 @@ class LayerTable:
         """Replace the copyset's snapshots, clones and layers with those that `dump` saved in a checkpoint."""
         self.volumes = decode_volumes(state["volumes"]) if state else {}
         self._last_file = state.get("last_file", NEW_LAYER)
-        self.stacks, self.candidates, self._clones = {}, {}, {}
-        self._by_volume, self.dependent_chunks = {}, 0
+        self.stacks = {}
+        self.candidates = {}
+        self._clones = {}
+        self._by_volume = {}
+        self.dependent_chunks = 0
         for encoded in state.get("stacks", ()):
             stack = decode_stack(encoded)
             self._add(stack)
             self._nominate(stack)
         sizes = [layer.size for each in self.stacks.values() for layer in each.layers if layer.stored]
-        self.size, self.file_count = sum(sizes), len(sizes)
+        self.size = sum(sizes)
+        self.file_count = len(sizes)

@@ -168,7 +168,9 @@ class CopysetSource:
         Raises:
             Unavailable: No peer that has the data can be reached.
         """
-        peers, table, lost = self._peers(), list[int](), set[int]()
+        peers = self._peers()
+        table = list[int]()
+        lost = set[int]()
         for first in range(0, BLOCKS, _MAX_RUN_BLOCKS):
             entries: Sequence[int]
             try:
@@ -187,7 +189,9 @@ class CopysetSource:
 
         Blocks that no peer has are added to `lost`.
         """
-        peers, entries, data = self._peers(), [0] * _MAX_RUN_BLOCKS, bytearray(_MAX_RUN_BLOCKS * BLOCK_SIZE)
+        peers = self._peers()
+        entries = [0] * _MAX_RUN_BLOCKS
+        data = bytearray(_MAX_RUN_BLOCKS * BLOCK_SIZE)
         for block in range(_MAX_RUN_BLOCKS):
             try:
                 (entries[block],), found = await peers.fetch(
@@ -248,7 +252,8 @@ class CopysetSource:
         Each run is evaluated just before it is sent, so that it includes the latest writes.
         """
         for first, count in runs:
-            recent, receiver = self._copyset.changes.recent, self._receiver
+            recent = self._copyset.changes.recent
+            receiver = self._receiver
             if chunk.id not in self._partial_chunks or receiver is None or recent is None or recent is not self._recent:
                 yield first, count
             elif recent.covers(receiver.index):
@@ -404,7 +409,8 @@ class CopysetSink:
         that was sent before it is either corrupt on the sender or was rewritten since. In the second case, the log
         brings the new contents anyway.
         """
-        start, data = piece.offset - DATA_START, memoryview(piece.data)
+        start = piece.offset - DATA_START
+        data = memoryview(piece.data)
         if (start | len(data)) % BLOCK_SIZE:
             # The piece is not aligned to blocks, so it cannot be verified.
             return data
@@ -415,7 +421,8 @@ class CopysetSink:
         wrong = [block for block, entry in enumerate(table) if entry and not _matches(data, block, entry)]
         if not wrong:
             return data
-        io, chunk_id = self._copyset.context.io, _parse_chunk_id(piece.name)
+        io = self._copyset.context.io
+        chunk_id = _parse_chunk_id(piece.name)
         await self._copyset.chunks.prefetch(chunk_id, io)
         old_file = self._copyset.chunks.get(chunk_id)
         if old_file is None:
@@ -451,7 +458,9 @@ class CopysetSink:
             NoSpace: The pool is empty and this snapshot cannot free any file.
             Aborted: The snapshot was aborted.
         """
-        wait_seconds, chunk_id, chunks = 0.0, _parse_chunk_id(path.name), self._copyset.chunks
+        wait_seconds = 0.0
+        chunk_id = _parse_chunk_id(path.name)
+        chunks = self._copyset.chunks
         while True:
             self._check_not_aborted()
             try:
@@ -478,7 +487,9 @@ class CopysetSink:
 
         Return whether any were replaced.
         """
-        copyset, replaced_before, loop = self._copyset, len(self._replaced_early), asyncio.get_running_loop()
+        copyset = self._copyset
+        replaced_before = len(self._replaced_early)
+        loop = asyncio.get_running_loop()
         for name, handle in list(self._handles.items()):
             chunk_id = _parse_chunk_id(name)
             if self._can_replace_early(chunk_id) and await self._apply_sender_deferred(chunk_id, self._path / name):
@@ -560,14 +571,16 @@ class CopysetSink:
             meta.incomplete_chunks = [each for each in meta.incomplete_chunks if each[0] not in delta.unchanged]
             files[change_index.FILE] = delta.changes
         meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id not in self._skipped]
-        meta.missing_chunks, meta.since = sorted(self._skipped), [index] * len(self._skipped)
+        meta.missing_chunks = sorted(self._skipped)
+        meta.since = [index] * len(self._skipped)
         meta.owners = [copyset.owner(chunk_id) for chunk_id in meta.missing_chunks]
         if kept:
             files[UNCHANGED] = "\n".join(map(chunk_file_name, sorted(kept))).encode()
             # The files that are kept become part of the new state, so they must be durable.
             await copyset.checkpoint()
         files[checkpoint.FILE] = checkpoint.encode(meta)
-        io, loop = copyset.context.io, asyncio.get_running_loop()
+        io = copyset.context.io
+        loop = asyncio.get_running_loop()
         async with copyset.checkpoint_lock:
             copyset.chunks.check_not_removed()
             if bad := kept & self._lacking():

@@ -55,7 +55,8 @@ class ChunkMerger:
 
     def mark_received(self, offset: int, length: int) -> None:
         """Record that this byte range of the chunk file has arrived in the snapshot and need not be copied locally."""
-        first, end = (offset - DATA_START) // BLOCK_SIZE, -(-(offset + length - DATA_START) // BLOCK_SIZE)
+        first = (offset - DATA_START) // BLOCK_SIZE
+        end = -(-(offset + length - DATA_START) // BLOCK_SIZE)
         self._received |= (1 << end) - (1 << first)
 
     def _missing(self) -> list[tuple[int, int]]:
@@ -73,11 +74,14 @@ class ChunkMerger:
             Aborted: A block is missing from the old file or is corrupt.
             DiskFailed: A read or write failed.
         """
-        missing, chunks, io = self._missing(), self._copyset.chunks, self._copyset.context.io
+        missing = self._missing()
+        chunks = self._copyset.chunks
+        io = self._copyset.context.io
         if not missing:
             return
         await chunks.prefetch(self._chunk_id, io)
-        old_file, loop = chunks.get(self._chunk_id), asyncio.get_running_loop()
+        old_file = chunks.get(self._chunk_id)
+        loop = asyncio.get_running_loop()
         table = memoryview(bytes(self._head))[HEADER_SIZE:].cast("I")
         for first, count in missing:
             bad = [first]

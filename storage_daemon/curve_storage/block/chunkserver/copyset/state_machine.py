@@ -197,11 +197,14 @@ class Copyset:
             DiskFailed: A write failed.
             Unavailable: The replica was removed.
         """
-        unwritten, self._unwritten = self._unwritten, []
+        unwritten = self._unwritten
+        self._unwritten = []
         if self.has_deferred_writes:
             return self._write_or_defer_all(unwritten)
-        for_write, applied = self.chunks.for_write, self.applied
-        changed, recent = self.changes.last, self.changes.recent
+        for_write = self.chunks.for_write
+        applied = self.applied
+        changed = self.changes.last
+        recent = self.changes.recent
         has_layers = self.layers.file_count > 0
         for position, (chunk_id, volume, sn, offset, data) in enumerate(unwritten):
             changed[chunk_id] = applied
@@ -501,8 +504,13 @@ class Copyset:
         If any write is rejected, the first error is returned for the whole batch, and the client retries the writes
         individually.
         """
-        volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
-        writers, unwritten = self.writers, self._unwritten
+        volume = meta.volume
+        epoch = meta.epoch
+        generation = meta.generation
+        sn = meta.sn
+        low = meta.low
+        writers = self.writers
+        unwritten = self._unwritten
         refusal: CurveError | None = None
         is_restoring = len(self.allocations.unrestored) > 0
         layered = sn != 0 or volume in self.layers.volumes
@@ -598,7 +606,8 @@ class Copyset:
         Return whether any were corrupt or absent. Blocks that later entries have changed are not bad. May raise
         DiskFailed.
         """
-        peers, io = self.context.peers, self.context.io
+        peers = self.context.peers
+        io = self.context.io
         # During a replay, blocks that later entries have overwritten only seem to be bad.
         if peers is None or index > self.applied or self.applied_term != self.term:
             return False

@@ -67,7 +67,8 @@ class VolumeCuts(msgspec.Struct):
         listed = {snapshot for snapshot in request.live if snapshot in known or snapshot >= self.confirmed_sn}
         self.sn, self.confirmed_sn = max(self.sn, request.sn), max(self.confirmed_sn, request.sn)
         self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
-        self.version, self.hold_ms = request.version, request.hold_ms
+        self.version = request.version
+        self.hold_ms = request.hold_ms
         if not self.stamp_of(self.sn - 1):
             self.stamps = [*self.stamps, (self.sn, request.stamp)]
         return None

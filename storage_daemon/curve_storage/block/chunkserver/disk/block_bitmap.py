@@ -47,7 +47,8 @@ def mask_of(offset: int, length: int) -> int:
 
 def extents(mask: int) -> list[tuple[int, int]]:
     """Return the (offset, length) in bytes of each run of blocks in a mask, in ascending order."""
-    found, first = [], 0
+    found = []
+    first = 0
     while mask:
         skipped = (mask & -mask).bit_length() - 1
         mask >>= skipped

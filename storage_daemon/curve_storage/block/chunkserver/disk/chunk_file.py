@@ -90,10 +90,12 @@ class FileHandle:
 
 def write_all(handle: FileHandle, data: Buffer, offset: int) -> None:
     """Write all of `data` at `offset` and start its writeback. Raise OSError on failure."""
-    view, start = memoryview(data), offset
+    view = memoryview(data)
+    start = offset
     while view:
         done = os.pwrite(handle.fd, view, offset)
-        view, offset = view[done:], offset + done
+        view = view[done:]
+        offset = offset + done
     # Start writeback now, because flushing a whole Raft snapshot at once would delay the WAL's syncs. The final sync
     # still reports any errors.
     os.posix_fadvise(handle.fd, start, offset - start, os.POSIX_FADV_DONTNEED)
@@ -243,7 +245,8 @@ class ChunkFile:
 
     def set_checksums(self, offset: int, checksums: bytes) -> None:
         """Mark the blocks from `offset` on as written. Their data is in the file, and has these `block_checksums`."""
-        block, count = offset >> _SHIFT, len(checksums) >> 2
+        block = offset >> _SHIFT
+        count = len(checksums) >> 2
         self._raw_table[4 * block : 4 * (block + count)] = checksums
         self._fill_bits(block, count, True)
         if self.bad:
@@ -251,14 +254,16 @@ class ChunkFile:
 
     def discard(self, offset: int, length: int) -> None:
         """Make whole blocks read as zeros. Their disk space stays allocated, so that later writes cannot run out."""
-        block, count = offset >> _SHIFT, length >> _SHIFT
+        block = offset >> _SHIFT
+        count = length >> _SHIFT
         self._raw_table[4 * block : 4 * (block + count)] = bytes(4 * count)
         self._fill_bits(block, count, False)
         if self.bad:
             self.bad.difference_update(range(block, block + count))
 
     def _fill_bits(self, block: int, count: int, value: bool) -> None:
-        bitmap, end = self._bitmap, block + count
+        bitmap = self._bitmap
+        end = block + count
         while block < end and block & 7:
             self._bit(block, value)
             block += 1
@@ -353,7 +358,8 @@ class ChunkFile:
         are zeroed in `data`.
         """
         block = offset >> _SHIFT
-        table, bad = self.table, self.bad
+        table = self.table
+        bad = self.bad
         if len(data) == BLOCK_SIZE:
             entry = table[block]
             if entry and (crc32c(data) or 1) == entry:
@@ -442,7 +448,8 @@ def read_blocking(handle: FileHandle, path: Path, position: int, length: int) ->
 def read_blocking_into(handle: FileHandle, path: Path, position: int, target: bytearray | memoryview) -> None:
     """Fill `target` from the file offset `position`, padding with zeros at the end. May raise DiskFailed."""
     view = memoryview(target)
-    done, length = 0, len(view)
+    done = 0
+    length = len(view)
     try:
         while done < length:
             count = os.preadv(handle.fd, [view[done:]], position + done)

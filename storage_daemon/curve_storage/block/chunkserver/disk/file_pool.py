@@ -196,7 +196,8 @@ class ChunkPool:
             log_bytes = self._log_size - self._log_growth() + self._log_space
             size = pool_size.calculate(self._root, setting, size, self._total, log_bytes, self._log_size)
             self._provisional = size
-        self._size, self._is_shared = size.files, size.is_shared
+        self._size = size.files
+        self._is_shared = size.is_shared
 
     def start(self) -> None:
         """Start the worker thread. Call `scan` first."""
@@ -399,7 +400,8 @@ class ChunkPool:
 
         Call this regularly. May raise DiskFailed.
         """
-        before, self.layer_share = self.layer_share, min(size // FILE_SIZE, self._size - 1)
+        before = self.layer_share
+        self.layer_share = min(size // FILE_SIZE, self._size - 1)
         self._layer_credit = 0
         if self.layer_share < before:
             self._retry_at = 0.0
@@ -503,7 +505,8 @@ class ChunkPool:
         if not batch:
             return False
         cleaned: list[str] = []
-        dirty, clean = self._directories["dirty"], self._directories["clean"]
+        dirty = self._directories["dirty"]
+        clean = self._directories["clean"]
         try:
             # Make the move out of the copyset durable first. Otherwise a crash could leave a blanked chunk in the
             # copyset.

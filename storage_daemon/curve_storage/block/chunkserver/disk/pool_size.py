@@ -94,7 +94,8 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
         OSError: The file system cannot be examined.
     """
     disk = os.statvfs(root)
-    free, own = disk.f_bavail * disk.f_frsize, max(files, before.files if before else 0) * FILE_SIZE
+    free = disk.f_bavail * disk.f_frsize
+    own = max(files, before.files if before else 0) * FILE_SIZE
     foreign = (disk.f_blocks - disk.f_bfree) * disk.f_frsize - own - log_bytes
     total = disk.f_blocks * disk.f_frsize
     shared = before.is_shared if before else headroom.is_node_disk(root) or foreign > total * _MAX_FOREIGN_FRACTION

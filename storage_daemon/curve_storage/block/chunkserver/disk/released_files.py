@@ -71,7 +71,8 @@ class ReleasedFiles:
             if not directory.exists():
                 return
             # The suffix of a trash entry is its time of removal. A small number makes it count as expired.
-            group, number = directory.name.partition(".")[0], 0
+            group = directory.name.partition(".")[0]
+            number = 0
             while (destination := self._trash / f"{group}.{number}").exists():
                 number += 1
             os.rename(directory, destination)

@@ -152,7 +152,8 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
         Corruption: Some of the blocks are bad on this replica.
         DiskFailed: The read failed.
     """
-    first, count = request.offset // BLOCK_SIZE, request.length // BLOCK_SIZE
+    first = request.offset // BLOCK_SIZE
+    count = request.length // BLOCK_SIZE
     if not request.deferred:
         raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
     chunk = copyset.chunks.get(request.chunk)
@@ -201,7 +202,8 @@ async def _open_or_fetch(
 
 async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
     parts = bytearray()
-    first, count = offset // BLOCK_SIZE, length // BLOCK_SIZE
+    first = offset // BLOCK_SIZE
+    count = length // BLOCK_SIZE
     for block in range(first, first + count, 256):
         window = min(256, first + count - block)
         try:

@@ -98,7 +98,8 @@ class Compactor:
 
     async def compact_once(self) -> bool:
         """Merge or flatten one chunk in each copyset that this server leads, and return whether there was progress."""
-        progressed, now = False, self._clock.monotonic()
+        progressed = False
+        now = self._clock.monotonic()
         self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
         for copyset in [each for each in self._copysets.values() if each.leader and each.layers.candidates]:
             try:

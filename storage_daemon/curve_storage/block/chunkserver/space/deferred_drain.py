@@ -75,7 +75,8 @@ class DeferredWriteDrainer:
         self._pause_threshold = DEFER_BUDGET + _deferred_bytes(
             copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes
         )
-        paused, self._paused = self._paused, set()
+        paused = self._paused
+        self._paused = set()
         for group in sorted(paused):
             self._pause(group, False)
 
@@ -114,7 +115,8 @@ class DeferredWriteDrainer:
         """
         if copyset.retry_deferred():
             return
-        chunks, replacements = copyset.deferred.chunks(), copyset.chunks.replacements
+        chunks = copyset.deferred.chunks()
+        replacements = copyset.chunks.replacements
         for start in range(0, len(chunks), _MAX_CONCURRENT_CHUNKS):
             await asyncio.gather(
                 *[
@@ -129,7 +131,8 @@ class DeferredWriteDrainer:
         `replacements` is the value of `ChunkDirectory.replacements` at the last retry. If a Raft snapshot has replaced
         files since then, their outdated blocks are not marked as bad, so the writes must be kept.
         """
-        changes, applied = copyset.deferred.changes_of(chunk), copyset.applied
+        changes = copyset.deferred.changes_of(chunk)
+        applied = copyset.applied
         blocks = {block for change in changes for block in change.blocks}
         held_by_peers = bool(changes) and await self._repairer.peers_hold(copyset, chunk, blocks, applied)
         if held_by_peers and copyset.chunks.replacements == replacements:

@@ -20,7 +20,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
 
     Requests are served in between.
     """
-    owners, layers = copyset.allocations.volumes, copyset.layers
+    owners = copyset.allocations.volumes
+    layers = copyset.layers
     chunks = [chunk for chunk, owner in owners.items() if owner == volume] if volume else list(owners)
     found: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
     work = 0
@@ -29,7 +30,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
         if (stack := layers.stacks.get(chunk)) is not None:
             work += _add_layered_chunk(found[owner], copyset, stack)
         elif copyset.chunks.exists(chunk):
-            usage, cuts = found[owner], layers.volumes.get(owner)
+            usage = found[owner]
+            cuts = layers.volumes.get(owner)
             usage.stored += CHUNK_SIZE
             usage.allocated += CHUNK_SIZE
             if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
@@ -46,7 +48,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
 def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) -> int:
     """Add a chunk's files to the usage of its volume, and return how much work that was."""
     base = CHUNK_SIZE if copyset.chunks.exists(stack.chunk) else 0
-    last_snapshot, unshared = copyset.layers.last_snapshot(stack), 0
+    last_snapshot = copyset.layers.last_snapshot(stack)
+    unshared = 0
     for layer in stack.layers:
         size = base if layer.file == stack.chunk else layer.size
         usage.stored += size

@@ -199,7 +199,8 @@ class CachedFile:
     def _write_header(self, stamp: ContentStamp) -> None:
         digest = self._file_digest_of(stamp)
         _write(self._sums, _HEADER.pack(*stamp, digest, self._mount), 0)
-        self.stamp, self._file_digest = stamp, digest
+        self.stamp = stamp
+        self._file_digest = digest
 
     def _file_digest_of(self, stamp: ContentStamp) -> int:
         if self._digests is None:

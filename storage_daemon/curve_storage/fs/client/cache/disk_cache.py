@@ -139,7 +139,8 @@ class DiskCache:
         `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
         afterwards.
         """
-        ino, stamp = inode.ino, ContentStamp.of(inode)
+        ino = inode.ino
+        stamp = ContentStamp.of(inode)
         # Copy views once the queue is half full, because each of them can keep a whole object in memory.
         if isinstance(data, memoryview) and _MAX_PENDING_BYTES // 2 <= self._pending_bytes < _MAX_PENDING_BYTES:
             data = bytes(data)
@@ -155,7 +156,8 @@ class DiskCache:
 
         The requirements for `data` are those of `fill`. Raises OSError, such as ENOSPC.
         """
-        ino, stamp = inode.ino, ContentStamp.of(inode)
+        ino = inode.ino
+        stamp = ContentStamp.of(inode)
 
         def put() -> bool:
             try:
@@ -169,7 +171,8 @@ class DiskCache:
 
     async def count_cached(self, inode: Inode, start: int, end: int) -> int:
         """Return how many bytes of a range of exactly this version of the file are cached. Raises OSError."""
-        ino, stamp = inode.ino, ContentStamp.of(inode)
+        ino = inode.ino
+        stamp = ContentStamp.of(inode)
 
         def count() -> int:
             file = self._find_or_adopt(ino, stamp)
@@ -336,7 +339,8 @@ class DiskCache:
         return True
 
     def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
-        ino, stamp = after.ino, ContentStamp.of(after)
+        ino = after.ino
+        stamp = ContentStamp.of(after)
         known = None if before is None else ContentStamp.of(before)
         file = self._find_or_adopt(ino, known)
         if file is not None and file.stamp != known and file.stamp.version_lease not in (0, stamp.version_lease):
@@ -368,7 +372,8 @@ class DiskCache:
 
     def _drop(self, ino: int) -> None:
         """Delete a cached file."""
-        path, held = self._directory / str(ino), -1
+        path = self._directory / str(ino)
+        held = -1
         try:
             with self._lock:
                 self.used -= self._sizes.pop(ino, 0)
@@ -396,7 +401,8 @@ class DiskCache:
         enough space.
         """
         disk = os.statvfs(self._directory)
-        blocks, inodes = disk.f_blocks * share - disk.f_bavail, disk.f_files * share - disk.f_favail
+        blocks = disk.f_blocks * share - disk.f_bavail
+        inodes = disk.f_files * share - disk.f_favail
         return int(blocks * disk.f_frsize) + size, int(inodes / 2)
 
     def _excess(self, size: int, ino: int) -> tuple[int, int]:
@@ -427,7 +433,8 @@ class DiskCache:
                 oldest = next((ino for ino in self._sizes if ino != exclude), None)
             if oldest is None:
                 return False
-            size, files = size - self._sizes[oldest], files - 1
+            size = size - self._sizes[oldest]
+            files = files - 1
             self._drop(oldest)
         return True
 

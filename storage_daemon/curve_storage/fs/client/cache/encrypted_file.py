@@ -50,7 +50,8 @@ class EncryptedCachedFile(CachedFile):
         first = align_down(start)
         parts: list[Buffer] = []
         for number, expected in enumerate(self._read_checksums(first, end)):
-            slot, offset = memoryview(data)[number * _SLOT_BYTES :], first + number * PIECE_SIZE
+            slot = memoryview(data)[number * _SLOT_BYTES :]
+            offset = first + number * PIECE_SIZE
             length = min(int.from_bytes(slot[:_LENGTH_BYTES], "little"), PIECE_SIZE)
             sealed = slot[_LENGTH_BYTES : _LENGTH_BYTES + SALT_BYTES + encrypted_size(length)]
             if not length or _salt_prefix(sealed) != expected:

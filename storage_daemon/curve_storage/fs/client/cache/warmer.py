@@ -44,9 +44,11 @@ class CacheWarmer:
         async with self._slots:
             # A new reader does not read ahead, so it cannot displace what was read ahead for applications.
             content = ContentReader(ino, self._metadata, self._objects)
-            inode, capacity = await content.refresh(), self._cache.capacity()
+            inode = await content.refresh()
+            capacity = self._cache.capacity()
             size = inode.size if inode.is_file and inode.size > INLINE_LIMIT else 0
-            end, cached = min(start + RANGE_BYTES[action], size), 0
+            end = min(start + RANGE_BYTES[action], size)
+            cached = 0
             if start < end:
                 if action == "fetch":
                     if size > capacity:

@@ -8,7 +8,8 @@ from operator import itemgetter
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-_START, _END = itemgetter(0), itemgetter(1)
+_START = itemgetter(0)
+_END = itemgetter(1)
 
 
 class ExtentMap(Generic[T]):
@@ -20,7 +21,8 @@ class ExtentMap(Generic[T]):
     def cover(self, start: int, end: int, value: T) -> None:
         """Map a range to `value`, trimming or removing the ranges that it overlaps."""
         parts = self._parts
-        first, behind = bisect_right(parts, start, key=_END), bisect_left(parts, end, key=_START)
+        first = bisect_right(parts, start, key=_END)
+        behind = bisect_left(parts, end, key=_START)
         new = [(start, end, value)]
         if first < behind:
             left, right = parts[first], parts[behind - 1]

@@ -183,7 +183,9 @@ class SliceStore:
         upload waits for up to SPACE_WAIT_SECONDS.
         """
         attempt = partial(self._write, ino, offset, length, read, read_into)
-        deadline, backoff, retry = None, Backoff(0.1, 1.0), True
+        deadline = None
+        backoff = Backoff(0.1, 1.0)
+        retry = True
         while retry:
             with suppress(NoSpace):
                 return await self._upload(attempt)
@@ -215,14 +217,13 @@ class SliceStore:
         read_into: ReadInto | None,
         store: int,
     ) -> Slice:
-        message, objects = self.stores.new_slice_cipher(), self.allocate(store)
+        message = self.stores.new_slice_cipher()
+        objects = self.allocate(store)
 
         async def put(block: int) -> bytes:
-            name, start, size = (
-                objects.name(ino, block),
-                offset + block * OBJECT_SIZE,
-                min(OBJECT_SIZE, length - block * OBJECT_SIZE),
-            )
+            name = objects.name(ino, block)
+            start = offset + block * OBJECT_SIZE
+            size = min(OBJECT_SIZE, length - block * OBJECT_SIZE)
             async with self._uploads:
                 if read_into is not None and size > _MAX_UNBUFFERED_BYTES:
                     if message is None:
@@ -271,7 +272,8 @@ class SliceStore:
         Buffers are reused, because allocating costs more than copying.
         """
         buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, _BUFFER_BYTES, mmap.MAP_PRIVATE))
-        data, attempts = buffer[:size], 0
+        data = buffer[:size]
+        attempts = 0
 
         def attempt() -> Awaitable[None]:
             nonlocal attempts
@@ -407,7 +409,8 @@ class SliceStore:
     async def _with_retries(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation with backoff while the object store is unavailable, until the mount ends."""
         await eager.ensure_task()
-        key, backoff = self._calls.next_key(), Backoff(0.05, 2.0)
+        key = self._calls.next_key()
+        backoff = Backoff(0.05, 2.0)
         try:
             while self._calls.fatal_error is None:
                 try:

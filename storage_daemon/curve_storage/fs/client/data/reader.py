@@ -60,15 +60,18 @@ class _ChunkSlices:
         assert reply.inode is not None
         removals = (reply.inode.truncations, reply.layout)
         stale = self.after > 0 and self.removals != removals
-        self.removals, self.version = removals, -1
+        self.removals = removals
+        self.version = -1
         if stale:
-            self.extents, self.after = ExtentMap(), 0
+            self.extents = ExtentMap()
+            self.after = 0
             return
         for seq, file_slice in reply.slices:
             self.extents.cover(file_slice.offset, file_slice.end, file_slice)
             self.after = seq
         if not reply.has_more:
-            self.version, self.layout = reply.inode.version, reply.inode.layout
+            self.version = reply.inode.version
+            self.layout = reply.inode.layout
 
 
 class ContentReader:
@@ -113,7 +116,8 @@ class ContentReader:
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         is_near = abs(offset - self._next) <= size
         # A long pause frees the blocks. Without this check, a slow reader would download them again with every read.
-        previous, self._read_at = self._read_at, self._metadata.clock.monotonic()
+        previous = self._read_at
+        self._read_at = self._metadata.clock.monotonic()
         is_sequential = is_near and self._read_at - previous < READ_AHEAD_IDLE_SECONDS
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0

@@ -31,7 +31,8 @@ async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: 
     """
     objects = file_slice.objects
     assert objects is not None
-    name, message = objects.name(ino, start // OBJECT_SIZE), stores.cipher_of(file_slice)
+    name = objects.name(ino, start // OBJECT_SIZE)
+    message = stores.cipher_of(file_slice)
     data: memoryview | None
     if message is None:
         first, last = start - start % PIECE_SIZE, min(end + -end % PIECE_SIZE, file_slice.length)
@@ -70,8 +71,10 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
         reader.record_failure()
         return None
     loop = asyncio.get_running_loop()
-    started, block = loop.time(), start // OBJECT_SIZE
-    name, message = objects.name(ino, block), stores.cipher_of(file_slice)
+    started = loop.time()
+    block = start // OBJECT_SIZE
+    name = objects.name(ino, block)
+    message = stores.cipher_of(file_slice)
     if reader.needs_tickets(name):
         first = block - block % _OBJECTS_PER_REQUEST
         await reader.request_tickets(objects.names(ino, file_slice.length)[first : first + _OBJECTS_PER_REQUEST])
@@ -91,13 +94,16 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
 async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start: int, end: int) -> _Result | None:
     assert file_slice.objects is not None
     base = start - start % OBJECT_SIZE
-    low, high, piece_end = start - start % BLOCK_SIZE, end + -end % BLOCK_SIZE, end + -end % PIECE_SIZE
+    low = start - start % BLOCK_SIZE
+    high = end + -end % BLOCK_SIZE
+    piece_end = end + -end % PIECE_SIZE
     # The chunkserver has no checksum for a part of a block, with which a slice's last piece may end.
     if piece_end > file_slice.length:
         high = piece_end = file_slice.length
     found = await reader.read(name, low - base, high - base, low % PIECE_SIZE, piece_end - high)
     if found is not None:
-        data, offset = found.data, base + found.offset
+        data = found.data
+        offset = base + found.offset
         before, after = found.checksum_before, found.checksum_after
         if is_range_intact(file_slice.objects.checksums, file_slice.length, offset, data, before, after):
             return data[start - offset : end - offset], len(data)

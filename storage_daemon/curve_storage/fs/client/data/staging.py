@@ -91,7 +91,8 @@ class StagingFile:
                 self._seed = fields[3]
             if fields is None:
                 # Keep the corrupt record in the file, so that the process after this one finds it too.
-                self.size, self._is_corrupt = file_size, True
+                self.size = file_size
+                self._is_corrupt = True
             elif self.size + _HEADER_SIZE + fields[1] > file_size:
                 break
             elif fields[0] == _COMMITTED_MARKER:
@@ -172,7 +173,8 @@ class StagingFile:
                 vector.append(header)
             else:
                 self._read_exactly(vector, start, end)
-                vector, start = [], record.position
+                vector = []
+                start = record.position
             vector.append(buffer[record.offset - offset : record.offset - offset + record.length])
             end = record.position + record.length
         self._read_exactly(vector, start, end)
@@ -203,7 +205,8 @@ class StagingFile:
         If the disk is full, the record is not written, and a later data process will not know it.
         """
         self.extents.remove_before(end)
-        time, data = os.fstat(self._file).st_mtime_ns, end.to_bytes(8, "little")
+        time = os.fstat(self._file).st_mtime_ns
+        data = end.to_bytes(8, "little")
         with suppress(OSError):
             self._append(_COMMITTED_MARKER, memoryview(data), 0)
             self.size += _HEADER_SIZE + len(data)
@@ -252,7 +255,8 @@ class StagingFile:
         self.close()
 
     def close(self) -> None:
-        file, self._file = self._file, -1
+        file = self._file
+        self._file = -1
         if file >= 0:
             os.close(file)
 
@@ -290,7 +294,8 @@ class EncryptedStagingFile(StagingFile):
             units = memoryview(os.pread(self._file, size, record.position + SALT_BYTES + encrypted_size(first)))
         else:
             stored = os.pread(self._file, SALT_BYTES + size, record.position)
-            salt, units = stored[:SALT_BYTES], memoryview(stored)[SALT_BYTES:]
+            salt = stored[:SALT_BYTES]
+            units = memoryview(stored)[SALT_BYTES:]
         message = self._cipher.existing_message(salt, self._purpose(record.offset, record.length))
         plain = output if len(output) == last - first else memoryview(bytearray(last - first))
         if not message.decrypt_into(units, first, plain):

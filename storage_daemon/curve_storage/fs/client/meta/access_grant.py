@@ -46,7 +46,8 @@ class AccessGrant:
         self.on_lost: Callable[[Fenced], None] = lambda _error: None
         self._options: dict[str, dict[str, str]] = {}
         self._stores: StoreSet | None = None
-        self._data_key, self._key_error = b"", ""
+        self._data_key = b""
+        self._key_error = ""
         self._cipher: FileCipher | None = None
         self._update_key(access)
         self._update_stores(access)

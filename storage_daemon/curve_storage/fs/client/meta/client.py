@@ -223,7 +223,8 @@ class RemoteMetadataClient(MetadataClient):
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
         header = self._header(ino, query)
-        packed, payload = header.pack(), encode(query)
+        packed = header.pack()
+        payload = encode(query)
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             return packed
@@ -302,8 +303,11 @@ class RemoteMetadataClient(MetadataClient):
         if leased.session == self.session and self.on_own_lease is not None:
             await self.on_own_lease(ino, leased)
             return
-        key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
-        reason, delay = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s", 0.002
+        key = self.calls.next_key()
+        deadline = self.calls.deadline()
+        ticked = self.clock.monotonic()
+        reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
+        delay = 0.002
         try:
             while (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
@@ -346,7 +350,8 @@ class RemoteMetadataClient(MetadataClient):
 
     async def _reload_partitions(self) -> None:
         """Ask the MDS for the partitions that have been added, and wait for as long as for any other request."""
-        key, deadline = self.calls.next_key(), self.calls.deadline()
+        key = self.calls.next_key()
+        deadline = self.calls.deadline()
         try:
             while self.calls.fatal_error is None:
                 try:

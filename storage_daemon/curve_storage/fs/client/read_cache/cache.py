@@ -162,7 +162,8 @@ class ReadCache:
         if queried_ino == ROOT_INO or not is_leasable(inode):
             return
         inos = [each.inode.ino for each in reply.entries] if isinstance(reply, ListReply) else [inode.ino]
-        partition_ino, now = partition_ino_of(inode.ino), self._now()
+        partition_ino = partition_ino_of(inode.ino)
+        now = self._now()
         lease = self._find_lease(partition_ino, inode.quota_dir)
         for range_index in sorted({read_range_of(each) for each in [queried_ino, *inos]}):
             if lease is not None and range_index in lease.ranges:

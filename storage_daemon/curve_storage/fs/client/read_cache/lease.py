@@ -104,7 +104,8 @@ class ReadLease:
                 watching.cancel()
 
     async def _renew(self) -> None:
-        wanted, requested_at = sorted(self._wanted), self._remote.clock.monotonic()
+        wanted = sorted(self._wanted)
+        requested_at = self._remote.clock.monotonic()
         self._due.clear()
         reply = await self._remote.execute(self.partition_ino, AcquireReadLease(self.quota_dir, self.id, wanted))
         self._wanted.difference_update(wanted)
@@ -116,7 +117,8 @@ class ReadLease:
             return
         self.id = reply.lease
         if not self.ended:
-            self.ranges, self._renewed = frozenset(reply.ranges), requested_at
+            self.ranges = frozenset(reply.ranges)
+            self._renewed = requested_at
 
     async def _watch(self) -> None:
         """End the lease when a command needs it, or when recalls can no longer be received."""

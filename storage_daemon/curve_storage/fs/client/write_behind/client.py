@@ -141,7 +141,8 @@ class WriteBehindClient(MetadataClient):
             take_leases: Whether to acquire leases from now on.
         """
         self._uploader = uploader
-        self._journals, self._lost_directory = directory / "journals", directory / "lost"
+        self._journals = directory / "journals"
+        self._lost_directory = directory / "lost"
         for each in (self._journals, self._lost_directory):
             each.mkdir(mode=0o700, exist_ok=True)
         self._lost = set(map(int, os.listdir(self._lost_directory)))
@@ -233,7 +234,8 @@ class WriteBehindClient(MetadataClient):
             try:
                 return check_errno(lease.query(query), expected)
             except NotCachedError as unknown:
-                missing, name = unknown.ino, unknown.name
+                missing = unknown.ino
+                name = unknown.name
             if name is not None:
                 await self._fetch_entry(lease, ino, name)
             elif missing != ino:
@@ -305,7 +307,9 @@ class WriteBehindClient(MetadataClient):
         if decode_inode(leased_inode.inode).entries <= min(
             leased_inode.missed * _NAMES_PER_LOOKUP, _MAX_PREFETCHED_NAMES
         ):
-            leased_inode.missed, after, more = 0, b"", True
+            leased_inode.missed = 0
+            after = b""
+            more = True
             while more:
                 reply = await self.remote.query(directory, GetEntries(directory, after))
                 for after, entry in reply.entries:
@@ -354,7 +358,9 @@ class WriteBehindClient(MetadataClient):
 
     async def _execute_under_lease(self, ino: int, command: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
-        changes_namespace, acquired, waited = type(command) in _NAMESPACE_COMMANDS, 0, False
+        changes_namespace = type(command) in _NAMESPACE_COMMANDS
+        acquired = 0
+        waited = False
         if changes_namespace and self._takes_leases:
             now = self.clock.monotonic()
             self._policy.on_change(now)
@@ -370,7 +376,8 @@ class WriteBehindClient(MetadataClient):
                 try:
                     reply = lease.execute(ino, command, request_id)
                 except NotCachedError as unknown:
-                    missing, name = unknown.ino, unknown.name
+                    missing = unknown.ino
+                    name = unknown.name
                 else:
                     # The lease may have run out of quota or inode numbers. The reply to its pending entries can grant
                     # more.

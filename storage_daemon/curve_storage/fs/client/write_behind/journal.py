@@ -63,7 +63,9 @@ class Journal:
 
     def read(self) -> list[JournalEntry]:
         """Return the valid entries that an earlier process has written. A torn last entry was never acknowledged."""
-        data, at, entries = memoryview(self.path.read_bytes()), 0, list[JournalEntry]()
+        data = memoryview(self.path.read_bytes())
+        at = 0
+        entries = list[JournalEntry]()
         while at + _HEADER.size <= len(data):
             length, checksum = _HEADER.unpack_from(data, at)
             body = data[at + _HEADER.size : at + _HEADER.size + length]
@@ -79,7 +81,8 @@ class Journal:
 
     def truncate(self, count: int) -> None:
         """Remove all entries after the first `count`."""
-        data, size = self.path.read_bytes(), 0
+        data = self.path.read_bytes()
+        size = 0
         for _ in range(count):
             if size + _HEADER.size <= len(data):
                 size += _HEADER.size + _HEADER.unpack_from(data, size)[0]
@@ -89,7 +92,8 @@ class Journal:
         os.ftruncate(self._file, self.size)
 
     def close(self) -> None:
-        file, self._file = self._file, -1
+        file = self._file
+        self._file = -1
         if file >= 0:
             os.close(file)
 

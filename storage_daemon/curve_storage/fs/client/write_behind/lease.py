@@ -240,7 +240,8 @@ class HeldLease:
             OSError: The command fails, for example with EEXIST.
         """
         command = cast(JournaledCommand, request)
-        ino_pool, leased_inode = self._context.ino_pool, self.inodes.by_ino[ino]
+        ino_pool = self._context.ino_pool
+        leased_inode = self.inodes.by_ino[ino]
         if isinstance(command, CreateInode):
             if command.name is None or not ino_pool.next:
                 return None
@@ -251,7 +252,9 @@ class HeldLease:
             return None
         partition = self._partition()
         reply = cast(ReplyT, journaled.apply(partition, command))
-        inodes, size, files = partition.inodes, partition.added_bytes, partition.added_files
+        inodes = partition.inodes
+        size = partition.added_bytes
+        files = partition.added_files
         if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
             return None
         if files > 0 and self._spent_files + files > self._grant.files:
@@ -291,7 +294,8 @@ class HeldLease:
             self._due.set()
 
     def _queue(self, entry: JournalEntry, size: int) -> None:
-        command, upload = entry.command, None
+        command = entry.command
+        upload = None
         if isinstance(command, Write) and (data_bytes := small_files.upload_size(command)):
             size -= data_bytes
             if self._uploader is not None:
@@ -356,7 +360,8 @@ class HeldLease:
             await self._send()
         except CurveError as error:
             failure = error
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for future in waiting:
             if not future.done():
                 future.set_exception(failure) if failure is not None else future.set_result(None)
@@ -366,7 +371,8 @@ class HeldLease:
     async def _send(self) -> None:
         if busy := [each.upload for each in self._unsent if each.upload and not each.upload.done()]:
             await asyncio.wait(busy, timeout=None if self.ending else _UPLOAD_WAIT_SECONDS)
-        changes, now = self._batch(), self._now()
+        changes = self._batch()
+        now = self._now()
         count = len(changes)
         last = self.ending and count == len(self._unsent)
         reply = await self._context.send(
@@ -459,7 +465,8 @@ class HeldLease:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
         entries = self.journal.read()
         reply = await self._context.send(ReplayJournal(self.id, 0, []))
-        self.ending, self._applied = True, reply.applied if reply.journal_open else len(entries)
+        self.ending = True
+        self._applied = reply.applied if reply.journal_open else len(entries)
         for entry in entries[self._applied :]:
             self._queue(entry, 0)
         while not self.finished:

@@ -86,7 +86,8 @@ class LeasedInodes:
         self.by_ino[inode.ino] = leased_inode
 
     def get(self, key: bytes) -> bytes | None:
-        kind, ino = key[_KIND_OFFSET:_INO_OFFSET], int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET])
+        kind = key[_KIND_OFFSET:_INO_OFFSET]
+        ino = int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET])
         leased_inode = self.by_ino.get(ino)
         if leased_inode is None:
             raise NotCachedError(ino)
@@ -99,7 +100,8 @@ class LeasedInodes:
         return leased_inode.entries.get(key[_NAME_OFFSET:])
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        kind, ino = start[_KIND_OFFSET:_INO_OFFSET], int.from_bytes(start[_INO_OFFSET:_NAME_OFFSET])
+        kind = start[_KIND_OFFSET:_INO_OFFSET]
+        ino = int.from_bytes(start[_INO_OFFSET:_NAME_OFFSET])
         leased_inode = self.by_ino.get(ino)
         if leased_inode is None or kind not in _SCANNABLE_KINDS or (kind == keys.SLICE and not leased_inode.complete):
             raise NotCachedError(ino)

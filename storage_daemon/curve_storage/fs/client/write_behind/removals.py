@@ -40,7 +40,10 @@ class RemovalPredictor:
         if is_removal and now - self._continued_at <= MAX_PAUSE_SECONDS:
             self._count += 1
         else:
-            self._count, self._started_at, self._was_recalled, self._after_last_rmdir = 0, now, False, None
+            self._count = 0
+            self._started_at = now
+            self._was_recalled = False
+            self._after_last_rmdir = None
         self._continued_at = now
 
     def on_rmdir(self, parent: int, position: int) -> None:

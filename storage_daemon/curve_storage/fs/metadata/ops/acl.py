@@ -18,7 +18,10 @@ DEFAULT: Final = b"system.posix_acl_default"
 _HEADER: Final = (2).to_bytes(4, "little")
 _ENTRY: Final = Struct("<HHI")
 """One ACL entry: its tag, its permissions and a user or group ID."""
-_OWNER, _GROUP, _MASK, _OTHER = 0x01, 0x04, 0x10, 0x20
+_OWNER = 0x01
+_GROUP = 0x04
+_MASK = 0x10
+_OTHER = 0x20
 
 
 def _parse_entries(acl: bytes) -> list[tuple[int, int, int]]:

@@ -50,7 +50,9 @@ def list_xattrs(partition: Partition, inode: Inode) -> list[bytes]:
 
 def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:
     """Set or remove an extended attribute, and charge the change in size to the quotas."""
-    inode, name, value = partition.inode(request.ino), request.name, request.value
+    inode = partition.inode(request.ino)
+    name = request.name
+    value = request.value
     if not 0 < len(name) <= MAX_NAME_LENGTH or b"\0" in name:
         fail(errno.ERANGE)
     if value is not None and len(value) > MAX_XATTR_SIZE:

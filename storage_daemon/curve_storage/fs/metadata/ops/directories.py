@@ -60,7 +60,9 @@ def find_entry(partition: Partition, parent: int, name: bytes) -> DirEntry | Non
 
 def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     """Create an inode and, unless it is an unnamed temporary file, its directory entry."""
-    parent, kind, time = get_directory(partition, request.parent), stat.S_IFMT(request.mode & 0xFFFF), request.time
+    parent = get_directory(partition, request.parent)
+    kind = stat.S_IFMT(request.mode & 0xFFFF)
+    time = request.time
     if kind not in INODE_TYPES or (request.name is None and kind != stat.S_IFREG):
         fail(errno.EINVAL)
     if len(request.target) > MAX_SYMLINK_LENGTH:
@@ -73,9 +75,11 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
         return InodeReply(inode=other) if request.or_open and other.is_file and allowed else fail(errno.EEXIST)
     ino = partition.allocate_ino(request.ino)
     inode = Inode(ino, request.mode & 0xFFFF, request.uid, request.gid, 0, time, time, time, device=request.device)
-    inode.quota_dir, inode.lease = parent.quota_dir, partition.lease
+    inode.quota_dir = parent.quota_dir
+    inode.lease = partition.lease
     if inode.is_directory:
-        inode.links, inode.size = 1, DIRECTORY_SIZE
+        inode.links = 1
+        inode.size = DIRECTORY_SIZE
     elif kind == stat.S_IFLNK:
         inode.target, inode.size = request.target, len(request.target)
     attributes.inherit(partition, parent, inode, request.umask)
@@ -92,7 +96,8 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
 
 def link(partition: Partition, request: Link) -> InodeReply:
     check_same_partition(request.ino, request.parent)
-    inode, parent = partition.inode(request.ino), get_directory(partition, request.parent)
+    inode = partition.inode(request.ino)
+    parent = get_directory(partition, request.parent)
     if inode.is_directory:
         fail(errno.EPERM)
     add_link(partition, inode, parent, request.name, request.time)
@@ -132,11 +137,9 @@ def remove(partition: Partition, request: Remove) -> UnlinkReply:
 
 def rename(partition: Partition, request: Rename) -> UnlinkReply:
     check_same_partition(request.parent, request.new_parent)
-    source, target, time = (
-        get_directory(partition, request.parent),
-        get_directory(partition, request.new_parent),
-        request.time,
-    )
+    source = get_directory(partition, request.parent)
+    target = get_directory(partition, request.new_parent)
+    time = request.time
     entry = find_entry(partition, source.ino, request.name) or fail(errno.ENOENT)
     existing = find_entry(partition, target.ino, request.new_name)
     if existing is not None and request.no_replace:
@@ -249,7 +252,8 @@ def _check_no_cycle(partition: Partition, moved: Inode, into: Inode) -> None:
 def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, position: int = 0) -> DirEntry:
     """Write the keys of a directory entry. The caller must update the counters of `parent` and mark it as changed."""
     if not position:
-        position, parent.next_position = parent.next_position, parent.next_position - 1
+        position = parent.next_position
+        parent.next_position = parent.next_position - 1
     entry = DirEntry(ino, position)
     partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(entry))
     partition.put(keys.key(keys.POSITION, parent.ino, position), ino.to_bytes(8) + name)

@@ -62,7 +62,8 @@ def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) ->
         return
     openers = _openers(partition.get(_index_key(inode))) if inode.last_open_time else set()
     _dequeue(partition, inode)
-    inode.last_open_time, inode.lease = max(1, partition.state.clock), 0
+    inode.last_open_time = max(1, partition.state.clock)
+    inode.lease = 0
     _enqueue(partition, inode, openers.union(opened_by))
     partition.mark_changed(inode)
 
@@ -174,7 +175,9 @@ def backlog(partition: Partition) -> DeletionBacklog:
 
     At most MAX_BACKLOG_SLICES slices are counted.
     """
-    objects, size, earliest = 0, 0, partition.state.clock
+    objects = 0
+    size = 0
+    earliest = partition.state.clock
     for key, value in partition.scan(
         keys.key(keys.GARBAGE, _POSTPONED), keys.prefix_end(keys.GARBAGE), MAX_BACKLOG_SLICES
     ):
@@ -277,7 +280,8 @@ def mark_deleted(partition: Partition, directory: int, position: int = 0) -> Non
 
 def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, bytes]]) -> None:
     """Remove a bounded number of entries and inodes from the directories that are queued for removal."""
-    remaining, work = _MAX_INODES_PER_STEP, 0
+    remaining = _MAX_INODES_PER_STEP
+    work = 0
     for mark, reached in deleted_dirs:
         (ino,) = keys.unpack(mark, 1)
         start = keys.key(keys.POSITION, ino, int.from_bytes(reached) + 1)
@@ -294,7 +298,8 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
             partition.delete(keys.key(keys.ENTRY, ino) + value[8:])
             partition.count_name(inode.quota_dir, value[8:], -1)
             mark_deleted(partition, ino, keys.unpack(key, 2)[1])
-            remaining, work = remaining - 1, work + _weight(inode)
+            remaining = remaining - 1
+            work = work + _weight(inode)
         if not remaining:
             return
         directory = partition.inode(ino)

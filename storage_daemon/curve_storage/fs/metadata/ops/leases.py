@@ -153,7 +153,8 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
             and not partition.get(keys.key(keys.LOCKS, inode.ino))
         )
 
-    added, remaining = [], request.limit
+    added = []
+    remaining = request.limit
     for entries in request.ranges:
         directory = partition.inodes.get(entries.directory) or partition.peek(entries.directory)
         if directory is None or directory.lease != leased.lease:
@@ -196,7 +197,9 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     With `need_inos`, the returned grant also contains a new range of inode numbers.
     """
     state = partition.state
-    lease, size, files = state.leases[lease_id], 4 * _SHARE_BYTES, 4 * _SHARE_FILES
+    lease = state.leases[lease_id]
+    size = 4 * _SHARE_BYTES
+    files = 4 * _SHARE_FILES
     lease.last_seen = state.clock
     quota_dir = partition.get_quota_dir(lease.quota_dir)
     for usage, within in [(state.usage, 0), *([(quota_dir.usage, quota_dir.ino)] if quota_dir else [])]:
@@ -270,13 +273,17 @@ def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) ->
 
 def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[JournaledCommand]) -> tuple[int, int]:
     """Apply journal entries and return the bytes and files that they have added to the quota usage."""
-    overlay, size, files, charged = _BatchOverlay(stored), 0, 0, None
+    overlay = _BatchOverlay(stored)
+    size = 0
+    files = 0
+    charged = None
     newest = partition.number << INO_BITS | partition.state.ino_counter
     # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
-        step.space_changes, step.stale_names = space_changes, partition.stale_names
+        step.space_changes = space_changes
+        step.stale_names = partition.stale_names
         if isinstance(command, CreateInode) and (
             not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
         ):
@@ -285,7 +292,9 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
             fail(errno.EINVAL)
         step.store_inodes()
         overlay.update(step.keys)
-        size, files, charged = size + step.added_bytes, files + step.added_files, step.charged or charged
+        size = size + step.added_bytes
+        files = files + step.added_files
+        charged = step.charged or charged
     partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
         partition.charge_quota(charged, size, files, checked=False)

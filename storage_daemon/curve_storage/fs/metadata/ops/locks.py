@@ -142,7 +142,8 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
 
     If an expired session holds a conflicting lock, all its locks on the file are revoked.
     """
-    inode, lock = partition.inode(request.ino), replace(request.lock, session=session)
+    inode = partition.inode(request.ino)
+    lock = replace(request.lock, session=session)
     if lock.start > lock.last:
         fail(errno.EINVAL)
     locks = _load(partition, inode.ino)
@@ -198,7 +199,8 @@ def end_delegation(partition: Partition, request: ReturnLocks, session: int) -> 
 
 def recall(partition: Partition, ino: int, session: int) -> RecallReply:
     """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them."""
-    locks, now = _load(partition, ino), partition.state.clock
+    locks = _load(partition, ino)
+    now = partition.state.clock
     if locks.delegate in (0, session):
         return RecallReply()
     if locks.recalled_at is None:

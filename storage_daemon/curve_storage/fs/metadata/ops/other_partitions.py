@@ -22,7 +22,8 @@ def load(partition: Partition) -> dict[int, PartitionTotals]:
 
 def record(partition: Partition, reported: dict[int, PartitionTotals]) -> None:
     """Store the usage that was reported for the other partitions, and count it towards the file system's quota."""
-    own, usage = own_usage(partition), partition.state.usage
+    own = own_usage(partition)
+    usage = partition.state.usage
     # A partition that could not be reached still uses its quota, but cannot free any space.
     totals = {
         number: PartitionTotals(each.bytes, each.files, stored=each.stored) for number, each in load(partition).items()
@@ -34,7 +35,8 @@ def record(partition: Partition, reported: dict[int, PartitionTotals]) -> None:
 
 def own_usage(partition: Partition) -> QuotaUsage:
     """Return the bytes and files of this partition alone."""
-    usage, others = partition.state.usage, load(partition).values()
+    usage = partition.state.usage
+    others = load(partition).values()
     return QuotaUsage(
         usage.bytes - sum(each.bytes for each in others), usage.files - sum(each.files for each in others)
     )

@@ -95,7 +95,8 @@ def restore(partition: Partition, ino: int, name: bytes, time: int) -> None:
     quota_dir = partition.get_quota_dir(ino) or fail(errno.ESTALE)
     directories.attach_to_root(partition, name, partition.inode(ino), time)
     partition.charge_quota(partition.inode(ROOT_INO), quota_dir.usage.bytes, quota_dir.usage.files)
-    quota_dir.name, quota_dir.in_trash = name, False
+    quota_dir.name = name
+    quota_dir.in_trash = False
     quota_dir.restores += 1
     successors.register(partition, quota_dir)
     partition.store_quota_dir(quota_dir)
@@ -124,7 +125,8 @@ def _is_lower(new: int | None, old: int) -> bool:
 
 def effective_usage(partition: Partition, ino: int) -> QuotaUsage:
     """Return the usage for statfs(2): that of the inode's quota directory, capped by the file system's free space."""
-    inode, whole = partition.inode(ino), partition.state.usage
+    inode = partition.inode(ino)
+    whole = partition.state.usage
     if not inode.quota_dir:
         return whole
     own = (partition.get_quota_dir(inode.quota_dir) or fail(errno.ESTALE)).usage

@@ -75,7 +75,8 @@ def _load(partition: Partition) -> _Table:
     found = partition.get(keys.READ_LEASES)
     if found is None:
         return _Table()
-    table, now = _decode(found), partition.state.clock
+    table = _decode(found)
+    now = partition.state.clock
     return _Table(
         {lease_id: each for lease_id, each in table.leases.items() if now - each.last_seen <= LEASE_TTL * 1000},
         [each for each in table.contended if each.until > now],
@@ -91,7 +92,8 @@ def _store(partition: Partition, table: _Table) -> None:
 
 def acquire(partition: Partition, session_id: int, request: AcquireReadLease) -> ReadLeaseReply:
     """Create or renew a read lease, and add the requested inode ranges unless a change is waiting for them."""
-    table, lease_id = _load(partition), request.lease
+    table = _load(partition)
+    lease_id = request.lease
     lease = table.leases.get(lease_id) if lease_id else _ReadLease(session_id, request.quota_dir, 0, [])
     if lease is None or lease.session != session_id:
         return ReadLeaseReply()
@@ -170,7 +172,8 @@ def record_contention(stored: KeyReader, partition: Partition, blocked: Partitio
     """
     inodes = [_stored_inode(stored, blocked, ino) for ino in _changed_inos(stored, blocked)]
     needed = {(each.quota_dir, read_range_of(each.ino)) for each in inodes if each is not None}
-    table, until = _load(partition), partition.state.clock + CONTENDED_MS
+    table = _load(partition)
+    until = partition.state.clock + CONTENDED_MS
     table.contended = [each for each in table.contended if (each.quota_dir, each.range) not in needed]
     table.contended += [_Contention(quota_dir, range_index, until) for quota_dir, range_index in sorted(needed)]
     _store(partition, table)
@@ -178,9 +181,11 @@ def record_contention(stored: KeyReader, partition: Partition, blocked: Partitio
 
 def _changed_inos(stored: KeyReader, partition: Partition) -> set[int]:
     """Return the inodes, except the root, of which a command has changed anything that a mount may have cached."""
-    changed, start = set(partition.inodes), len(partition.prefix)
+    changed = set(partition.inodes)
+    start = len(partition.prefix)
     for key, value in partition.keys.items():
-        kind, ino = key[start : start + 1], int.from_bytes(key[start + 1 : start + 9])
+        kind = key[start : start + 1]
+        ino = int.from_bytes(key[start + 1 : start + 9])
         if kind not in _INODE_KINDS or ino in changed:
             continue
         # Any command that reads an inode clears the ID of its former write lease, which queries never return.

@@ -38,7 +38,8 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
         reservations.remove(old)
         if old.recalled:
             return ReserveReply(recalled=True)
-    free, needed = partition.unpromised_bytes(request.quota_dir), request.staged + request.wanted
+    free = partition.unpromised_bytes(request.quota_dir)
+    needed = request.staged + request.wanted
     if free == MAX_INT64:
         return ReserveReply(reserved_bytes=MAX_INT64)
     if request.wanted and needed <= free and len(reservations) < MAX_RESERVATIONS:

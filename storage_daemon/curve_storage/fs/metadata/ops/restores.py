@@ -59,7 +59,8 @@ def begin(partition: Partition, session: int, request: BeginRestore) -> Restores
 
 def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
     """Add a page of inodes, links, attributes and slices to a directory being restored, and charge the quotas."""
-    restore, top = _load(partition, request.ino), request.ino
+    restore = _load(partition, request.ino)
+    top = request.ino
 
     def get_inode(index: int) -> Inode:
         return partition.inode(top + index) if index < restore.created else fail(errno.EINVAL)
@@ -100,7 +101,9 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
         fail(errno.EINVAL)
     links = 2 if stat.S_ISDIR(item.mode) else 1
     inode = Inode(top + item.index, item.mode, item.uid, item.gid, links, item.atime, item.mtime, item.ctime, item.size)
-    inode.device, inode.target, inode.quota_dir = item.device, item.target, top
+    inode.device = item.device
+    inode.target = item.target
+    inode.quota_dir = top
     inode.preallocated = item.preallocated
     partition.mark_changed(inode)
     if parent is None:
@@ -111,7 +114,8 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
 
 
 def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool) -> None:
-    file_slice, objects = item.file_slice, item.file_slice.objects
+    file_slice = item.file_slice
+    objects = item.file_slice.objects
     is_valid_hole = file_slice.is_hole and file_slice.offset % CHUNK_SIZE + file_slice.length <= CHUNK_SIZE
     if not (inode.is_file and (is_valid_hole or slices.is_valid_slice(partition, file_slice))):
         fail(errno.EINVAL)
@@ -129,12 +133,15 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
 
 def finish(partition: Partition, request: FinishRestore) -> Reply:
     """Complete the restore of a quota directory: give it its name in the root directory, and its limits."""
-    restore, quota_dir = _load(partition, request.ino), partition.get_quota_dir(request.ino)
+    restore = _load(partition, request.ino)
+    quota_dir = partition.get_quota_dir(request.ino)
     if quota_dir is None or restore.created != restore.reserved:
         fail(errno.EINVAL)
     directories.attach_to_root(partition, request.name, partition.inode(request.ino), request.time)
-    quota_dir.name, quota_dir.origin = request.name, request.origin
-    quota_dir.usage.max_bytes, quota_dir.usage.max_files = request.max_bytes, request.max_files
+    quota_dir.name = request.name
+    quota_dir.origin = request.origin
+    quota_dir.usage.max_bytes = request.max_bytes
+    quota_dir.usage.max_files = request.max_files
     partition.store_quota_dir(quota_dir)
     successors.register(partition, quota_dir)
     partition.delete(keys.key(keys.RESTORE, request.ino))

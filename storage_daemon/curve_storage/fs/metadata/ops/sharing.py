@@ -165,7 +165,8 @@ def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: S
     if (record := _take(partition, key)) is None:
         return False
     if inode.quota_dir == record.quota_dir:
-        record.original, record.file_slice = False, file_slice
+        record.original = False
+        record.file_slice = file_slice
     else:
         _count_borrower(partition, record, inode.quota_dir, -1)
     _store(partition, key, record)

@@ -87,7 +87,8 @@ def append(partition: Partition, request: Append) -> InodeReply:
     inode = partition.inode(request.ino)
     if inode.size + sum(file_slice.length for file_slice in request.slices) > MAX_INT64:
         fail(errno.EFBIG)
-    placed, end = [], inode.size
+    placed = []
+    end = inode.size
     for file_slice in request.slices:
         placed.append(msgspec.structs.replace(file_slice, offset=end))
         end += file_slice.length
@@ -101,7 +102,8 @@ def allocate(partition: Partition, request: Allocate) -> InodeReply:
 
     Replies with EINPROGRESS if only a part of the range is done, and the client must repeat the command.
     """
-    inode, end = partition.inode(request.ino), request.offset + request.length
+    inode = partition.inode(request.ino)
+    end = request.offset + request.length
     if end > MAX_INT64:
         fail(errno.EFBIG)
     before = _new_version(partition, inode)
@@ -134,7 +136,8 @@ def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bo
     if len(ranges) >= MAX_PREALLOCATED_RANGES - 1:
         # Extend the preceding range instead, or start at 0, for which a place is always free.
         start = max([0] + [high for _, high in ranges if high <= start])
-    stop, found = end, _scan_range(partition, inode, start, end, MAX_SLICES_PER_STEP)
+    stop = end
+    found = _scan_range(partition, inode, start, end, MAX_SLICES_PER_STEP)
     if len(found) == MAX_SLICES_PER_STEP:
         stop = min(end, _chunk_end(keys.unpack(found[-1][0], 2)[1]))
     joined = [(start, stop)] + [(low, high) for low, high in ranges if low <= stop and start <= high]
@@ -172,7 +175,8 @@ def _scan_range(partition: Partition, inode: Inode, start: int, end: int, limit:
     """Return the stored slices of all chunks that a range touches."""
     if not inode.last_slice_seq:
         return []
-    first, after = start // CHUNK_SIZE, (end - 1) // CHUNK_SIZE + 1
+    first = start // CHUNK_SIZE
+    after = (end - 1) // CHUNK_SIZE + 1
     return partition.scan(keys.key(keys.SLICE, inode.ino, first), keys.key(keys.SLICE, inode.ino, after), limit)
 
 
@@ -189,7 +193,8 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
 
     Unless the file grows, this ends the preallocation beyond the new size, as on ext4.
     """
-    before, grows = _new_version(partition, inode), size > inode.size
+    before = _new_version(partition, inode)
+    grows = size > inode.size
     if not size:
         # Truncation would have removed the dropped writes anyway.
         inode.write_error = 0
@@ -249,7 +254,8 @@ def is_valid_slice(partition: Partition, file_slice: Slice) -> bool:
 
     In an encrypted file system, it must also be encrypted.
     """
-    length, salt = file_slice.length, file_slice.salt
+    length = file_slice.length
+    salt = file_slice.salt
     if not _is_within_chunk(file_slice) or ((salt or partition.state.encrypted) and len(salt) != SALT_BYTES):
         return False
     if file_slice.objects is not None:
@@ -352,7 +358,8 @@ def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: 
         return start
     inode.truncations += 1
     first = keys.key(keys.SLICE, inode.ino, start // CHUNK_SIZE)
-    before, dropped = (end - 1) // CHUNK_SIZE + 1, 0
+    before = (end - 1) // CHUNK_SIZE + 1
+    dropped = 0
     while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, before), 1, backwards=True):
         if dropped >= MAX_SLICES_PER_STEP:
             return min(before * CHUNK_SIZE, size)
@@ -390,7 +397,8 @@ def _zero_in_chunk(partition: Partition, inode: Inode, chunk: int, start: int, e
     Slices older than the newest MAX_SLICES_PER_CHUNK_STEP are only covered by a hole.
     """
     found = partition.scan_prefix(keys.key(keys.SLICE, inode.ino, chunk), MAX_SLICES_PER_CHUNK_STEP, backwards=True)
-    dropped, needs_hole = 0, len(found) == MAX_SLICES_PER_CHUNK_STEP
+    dropped = 0
+    needs_hole = len(found) == MAX_SLICES_PER_CHUNK_STEP
     for key, value in found:
         file_slice = decode_slice(value)
         if start <= file_slice.offset and file_slice.end <= end:

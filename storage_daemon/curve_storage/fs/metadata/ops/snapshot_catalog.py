@@ -97,7 +97,8 @@ def list_page(partition: Partition, query: ListSnapshots) -> SnapshotsReply:
     Sessions that have ended are left out of each snapshot's list of sessions.
     """
     kind = keys.UNNAMED_SNAPSHOT if query.unnamed else keys.SNAPSHOT
-    reply, size = SnapshotsReply(), 0
+    reply = SnapshotsReply()
+    size = 0
     for key, value in partition.scan(kind + query.after + b"\0", keys.prefix_end(kind), _SNAPSHOTS_PER_PAGE):
         snapshot = decode(value)
         snapshot.sessions = _open_sessions(partition, snapshot)

@@ -121,7 +121,8 @@ def end(partition: Partition, request: EndCapture) -> Reply:
 
 def _mark_dropped(partition: Partition, snapshot_id: int) -> None:
     """Record that a snapshot has been dropped, and remove some expired records of other snapshots."""
-    key, now = keys.key(keys.DROPPED_SNAPSHOT, snapshot_id), partition.state.clock
+    key = keys.key(keys.DROPPED_SNAPSHOT, snapshot_id)
+    now = partition.state.clock
     # IDs are random, so the records that follow this one are a sample of all.
     for other, value in partition.scan(key, keys.prefix_end(keys.DROPPED_SNAPSHOT), _DROPPED_PER_STEP):
         if now - int.from_bytes(value) > _DROPPED_TTL_MS:
@@ -147,7 +148,8 @@ def get_page(partition: Partition, query: GetSnapshotPage) -> SnapshotPageReply:
 
 def _resolve(partition: Partition, reference: InlineReference) -> TreeSlice:
     """Return an inline slice from its record or from its file. Fails with EIO if neither has it."""
-    ino, seq = reference.ino, reference.seq
+    ino = reference.ino
+    seq = reference.seq
     file_slice = (sharing.find(partition, sharing.key_of_inline(reference)) or fail(errno.EIO)).file_slice
     if not file_slice.data:
         key = keys.key(keys.SLICE, ino, reference.offset // CHUNK_SIZE, seq)

@@ -163,13 +163,15 @@ def free_bytes(partition: Partition) -> int | None:
 
 def room(partition: Partition) -> int | None:
     """Estimate the bytes that the store accepts if it grows to its limit. Return None if they are unknown."""
-    store, free = _load(partition), free_bytes(partition)
+    store = _load(partition)
+    free = free_bytes(partition)
     return None if free is None else free + store.limit - store.capacity
 
 
 def is_nearly_full(partition: Partition) -> bool:
     """Return whether the store has just refused an object, or is nearly full even if it grows to its limit."""
-    store, free = _load(partition), free_bytes(partition)
+    store = _load(partition)
+    free = free_bytes(partition)
     if partition.state.clock < store.full_until:
         return True
     return free is not None and 100 * (store.capacity - free) >= NEARLY_FULL_PERCENT * store.limit
@@ -184,7 +186,8 @@ def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
-    store, store_room = _load(partition), room(partition)
+    store = _load(partition)
+    store_room = room(partition)
     reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(store))
     needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
@@ -250,7 +253,8 @@ def waits_for_deleted_files(partition: Partition, quota_dir: int) -> bool:
     """
     if partition.state.clock < _load(partition).full_until:
         return True
-    usage, store_room = partition.space(quota_dir), room(partition)
+    usage = partition.space(quota_dir)
+    store_room = room(partition)
     excess_deleted = _excess_deleted(partition, quota_dir, usage, store_room)
     return excess_deleted > 0 and _writable(usage, excess_deleted, free_bytes(partition), store_room) <= 0
 
@@ -293,7 +297,9 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
 
     Replies with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
     """
-    usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
+    usage = partition.space(quota_dir)
+    free = free_bytes(partition)
+    store_room = room(partition)
     writable = _writable(usage, _excess_deleted(partition, quota_dir, usage, store_room), free, store_room)
     small_files = usage.small < small_file_limit(_quota_of(partition, quota_dir))
     if store_room is not None and _takes_promised_space(partition, quota_dir, usage, store_room):
@@ -316,7 +322,8 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
 
 def request_space(partition: Partition, session: int, request: RequestSpace) -> RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
-    store, now = _load(partition), partition.state.clock
+    store = _load(partition)
+    now = partition.state.clock
     _mark_full(partition)
     _mark_refused(partition, _NO_TENANT)
     if store.limit > store.capacity:
@@ -338,7 +345,8 @@ def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
 
 def _make_room(partition: Partition, tenant: str) -> bool:
     """Return whether space can be freed for a tenant's refused object. As a last resort, its own share gives way."""
-    store, now = _load(partition), partition.state.clock
+    store = _load(partition)
+    now = partition.state.clock
     # Every refused upload asks, and adding up the trash reads every quota directory.
     if now < store.can_free_until and (store.can_free or tenant in _refused_tenants(partition)):
         return store.can_free
@@ -396,7 +404,8 @@ def recoverable_bytes(partition: Partition) -> int:
 
 
 def _mark_full(partition: Partition) -> None:
-    store, now = _load(partition), partition.state.clock
+    store = _load(partition)
+    now = partition.state.clock
     # Retries must not purge more and more trash in a store where deleting frees nothing, such as a versioned bucket.
     usage_when_full = store.usage_when_full if now < store.full_until else partition.space().total
     _update(partition, full_until=now + _FULL_MS, usage_when_full=usage_when_full)
@@ -404,7 +413,8 @@ def _mark_full(partition: Partition) -> None:
 
 def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     """Record what the other partitions use, and start to free space if the store has refused one of their objects."""
-    before, was_full = other_partitions.load(partition), partition.state.clock < _load(partition).full_until
+    before = other_partitions.load(partition)
+    was_full = partition.state.clock < _load(partition).full_until
     freed = sum(before[number].stored - each.stored for number, each in request.totals.items() if number in before)
     other_partitions.record(partition, request.totals)
     if any(each.refused_tenants for each in request.totals.values()):
@@ -433,7 +443,8 @@ def _bytes_in_deleted_quota_dirs(partition: Partition) -> int:
 
 def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
     """Return this partition's quota usage, stored and reclaimable bytes and trash, for the other partitions."""
-    own, usage = other_partitions.own_usage(partition), partition.space()
+    own = other_partitions.own_usage(partition)
+    usage = partition.space()
     return PartitionTotals(
         bytes=own.bytes,
         files=own.files,
@@ -446,7 +457,9 @@ def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
 
 def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> SpaceReply:
     """Return the space usage of the partition, and of one page of its quota directories."""
-    store, free, now = _load(partition), free_bytes(partition), partition.state.clock
+    store = _load(partition)
+    free = free_bytes(partition)
+    now = partition.state.clock
     store_room = room(partition)
     found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), MAX_PAGE_ITEMS)
     directories = []

@@ -43,7 +43,8 @@ def restore(partition: Partition, request: RestoreTrash) -> Reply:
     entry = trash_entries.find(partition, request.id) or fail(errno.ESTALE)
     if not (entry.is_quota_dir and request.parent == ROOT_INO):
         directories.check_same_partition(entry.ino, request.parent)
-    inode, parent = partition.inode(entry.ino), directories.get_directory(partition, request.parent)
+    inode = partition.inode(entry.ino)
+    parent = directories.get_directory(partition, request.parent)
     parent_mtime = parent.mtime
     trash_entries.remove(partition, entry)
     if entry.is_quota_dir:

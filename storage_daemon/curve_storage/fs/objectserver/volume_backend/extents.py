@@ -37,11 +37,13 @@ def merge(extents: Iterable[Extent]) -> list[Extent]:
 def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
     """Yield the parts of `free`, in its order, that are not in `held`, which must be a result of `merge`."""
     for start, count in free:
-        end, at = start + count, bisect_right(held, start, key=sum)
+        end = start + count
+        at = bisect_right(held, start, key=sum)
         while at < len(held) and held[at][0] < end:
             if held[at][0] > start:
                 yield start, held[at][0] - start
-            start, at = sum(held[at]), at + 1
+            start = sum(held[at])
+            at = at + 1
         if start < end:
             yield start, end - start
 

@@ -55,10 +55,12 @@ def address(entry: IndexEntry) -> int:
 
 def append(key: bytes, data: bytes | memoryview, footer: Footer) -> bytes:
     """Return `data`, which is the end of the object's data, followed by the padding and the footer."""
-    entry, name = footer.entry, footer.name.encode()
+    entry = footer.entry
+    name = footer.name.encode()
     fields = _FIELDS.pack(footer.namespace, *footer.order, entry.size, entry.checksum, len(name))
     description = fields + name + extents.encode(entry.extents)
-    count, earlier = sum(length for _, length in entry.extents), _earlier_blocks(len(description))
+    count = sum(length for _, length in entry.extents)
+    earlier = _earlier_blocks(len(description))
     runs = extents.slice_extents(entry.extents, count - 1 - earlier, earlier)
     addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
     signed = addresses + _SUMMARY.pack(len(description), _digest(description))
@@ -74,7 +76,8 @@ def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
     if not block.endswith(MAGIC):
         return None
     earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _TAIL_SIZE)[0])
-    first, mac = BLOCK_SIZE - _TAIL_SIZE - _ADDRESS_SIZE * earlier, BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
+    first = BLOCK_SIZE - _TAIL_SIZE - _ADDRESS_SIZE * earlier
+    mac = BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
     if first < 0 or not _is_authentic(key, at, block[first:mac], block[mac : -len(MAGIC)]):
         return None
     return list(struct.unpack_from(f"<{earlier}Q", block, first))
@@ -91,7 +94,8 @@ def decode(blocks: bytes) -> Footer | None:
     if _digest(description) != digest:
         return None
     namespace, epoch, serial, size, checksum, name_length = _FIELDS.unpack_from(description)
-    name, runs = description[_FIELDS.size :][:name_length], description[_FIELDS.size + name_length :]
+    name = description[_FIELDS.size :][:name_length]
+    runs = description[_FIELDS.size + name_length :]
     return Footer(namespace, name.decode(), (epoch, serial), IndexEntry(size, checksum, extents.decode(runs)))
 
 

@@ -119,7 +119,8 @@ class PageJournal:
             checksum, lap, count, changed = _HEADER.unpack_from(journal, at)
             if lap != self._superblock.lap:
                 return
-            first, blocks = at + _header_blocks(changed) * BLOCK_SIZE, _record_blocks(changed)
+            first = at + _header_blocks(changed) * BLOCK_SIZE
+            blocks = _record_blocks(changed)
             end = at + (blocks - 1) * BLOCK_SIZE
             if end > len(journal):
                 length = min(self._used + blocks, self.layout.journal)
@@ -162,13 +163,15 @@ class PageJournal:
         The result is discarded if the journal starts over during the read, so check with `get` afterwards.
         """
         within = number % self.layout.index
-        before, first = self._superblock, number - within % _READ_AHEAD_PAGES
+        before = self._superblock
+        first = number - within % _READ_AHEAD_PAGES
         count = min(_READ_AHEAD_PAGES, self.layout.index - first % self.layout.index)
         try:
             data = await self._device.read(self.layout.home(first), count)
         # The corrupt block may be one of the neighbors, so read this page alone.
         except Corruption:
-            first, count = number, 1
+            first = number
+            count = 1
             data = await self._device.read(self.layout.home(first), count)
         # If a new lap has begun, the home addresses were rewritten during the read and the data may be stale.
         if self._superblock is before:
@@ -193,7 +196,8 @@ class PageJournal:
     async def _sync_loop(self) -> None:
         """Commit the dirty pages for all current waiters at once, until no waiter is left."""
         while self._waiting:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             failure: CurveError | None = None
             try:
                 if self._dirty:
@@ -227,7 +231,8 @@ class PageJournal:
             self._device.fail(error if isinstance(error, NoSpace) else self._device.unusable(error))
             self._device.check()
         self._journaled.update(self._writing)
-        self._writing, self._journaled_count = {}, count
+        self._writing = {}
+        self._journaled_count = count
         self._used += blocks
 
     async def _begin_lap(self) -> None:
@@ -239,7 +244,9 @@ class PageJournal:
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
         self._add_to_cache(self._journaled)
-        self._superblock, self._journaled, self._used = superblock, {}, 0
+        self._superblock = superblock
+        self._journaled = {}
+        self._used = 0
 
     async def begin_stripe(self, stripe: int) -> None:
         """Put a stripe (a section of the volume) into use by writing a copy of the superblock at its start.

@@ -64,7 +64,8 @@ async def check(
     """
     device = Device(blocks, where)
     superblock = await _find_superblock(device, layout)
-    key, started = superblock.key, now()
+    key = superblock.key
+    started = now()
     try:
         store = await VolumeObjectStore.open(blocks, where, layout)
         try:
@@ -115,7 +116,8 @@ async def rebuild(
     Raises:
         FailedPrecondition: No copy of the superblock is left.
     """
-    device, report = Device(blocks, where), Report()
+    device = Device(blocks, where)
+    report = Report()
     superblock = await _find_superblock(device, layout)
     found = await _select(device, await _scan(device, superblock, report, progress), report)
     store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
@@ -147,7 +149,8 @@ async def _scan(
     found: list[Footer] = []
     at = 0
     while (extent := superblock.layout.next_data(at, device.size)) is not None:
-        start, count = extent[0], min(extent[1], _SCAN_BLOCKS)
+        start = extent[0]
+        count = min(extent[1], _SCAN_BLOCKS)
         data, unreadable = await device.read_around_damage(start, count)
         report.unreadable_blocks += len(unreadable)
         for number, last_byte in enumerate(data[BLOCK_SIZE - 1 :: BLOCK_SIZE]):

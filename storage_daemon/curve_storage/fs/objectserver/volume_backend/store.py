@@ -88,7 +88,8 @@ class VolumeObjectStore:
             FailedPrecondition: The volume contains something else.
             CurveError: NewerVersion, Corruption, Fenced or Unavailable.
         """
-        device, store = Device(blocks, where), None
+        device = Device(blocks, where)
+        store = None
         try:
             pages = await PageJournal.open(device, layout)
             if pages.count:
@@ -178,7 +179,8 @@ class VolumeObjectStore:
 
     def space(self) -> StoreSpace:
         """Return the space for objects. Each object and its footer occupy whole allocation units."""
-        size, capacity = self._device.size, self._layout.capacity
+        size = self._device.size
+        capacity = self._layout.capacity
         held = sum(count for _, count in self._all_held())
         free = max(0, capacity(size) - capacity(self._end) + self._free - held)
         limit = capacity(max(size, self.growth_limit // BLOCK_SIZE))
@@ -208,7 +210,8 @@ class VolumeObjectStore:
             with self._holding(extents):
                 entry, order = IndexEntry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
                 # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
-                view, split = memoryview(data), len(data) // MiB * MiB
+                view = memoryview(data)
+                split = len(data) // MiB * MiB
                 tail = footer.append(self._pages.key, view[split:], footer.Footer(namespace, name, order, entry))
                 await self._write(extents, view[:split], memoryview(tail))
                 try:
@@ -284,7 +287,8 @@ class VolumeObjectStore:
         for start, count in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE)):
             if not (more := self._device.issue_tickets(start, min(rest, count * BLOCK_SIZE), expires)):
                 return []
-            issued, rest = issued + more, rest - count * BLOCK_SIZE
+            issued = issued + more
+            rest = rest - count * BLOCK_SIZE
         return issued
 
     async def _delete(self, namespace: int, names: list[str]) -> None:
@@ -350,7 +354,8 @@ class VolumeObjectStore:
         This iterates, because more extents can make the footer need another block.
         """
         extents: list[Extent] = []
-        count, find = 0, self._index.best_fit if contiguous else self._index.longest_free
+        count = 0
+        find = self._index.best_fit if contiguous else self._index.longest_free
         while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
             count = -(-needed // self._layout.unit) * self._layout.unit
             extents = find(count, self._all_held())
@@ -441,7 +446,8 @@ class VolumeObjectStore:
         for data in buffers:
             for start, count in slice_extents(extents, written, len(data) // BLOCK_SIZE):
                 parts.append((start, data[: count * BLOCK_SIZE]))
-                data, written = data[count * BLOCK_SIZE :], written + count
+                data = data[count * BLOCK_SIZE :]
+                written = written + count
         for at in range(0, len(parts), _MAX_CONCURRENT_EXTENTS):
             await self._overwrite(
                 extents, [self._device.write(*part) for part in parts[at : at + _MAX_CONCURRENT_EXTENTS]]
