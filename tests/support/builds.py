@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "abcfec7c79dd5918c3a891ee06b67dcb4cad5251"
+PREVIOUS_COMMIT = "f9bd2c3aad070cf79e255ed5a95e1680b7219921"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
