@@ -1,4 +1,4 @@
-"""List the declared formats as lines of text. A later version may add lines, but must keep every line."""
+"""List the declared formats and the public names as lines. A later version may add lines, but must keep every line."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, get_args
 import yaml
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
+from tests.formats import public_names
 from tests.formats.product import NOT_FROZEN, definitions, with_present_names
 from tests.formats.records import is_struct
 from tests.support.builds import ROOT
@@ -54,7 +55,7 @@ def collect() -> list[str]:
         lines += describe_proto(FileDescriptorProto.FromString(serialized))
     for path in sorted(ROOT.glob("crds/*.yaml")):
         lines += describe_crd(yaml.load(path.read_text(), yaml.CSafeLoader))
-    return sorted(lines)
+    return sorted(lines + public_names.collect())
 
 
 def find_broken(frozen: Iterable[str], present: Iterable[str]) -> list[str]:

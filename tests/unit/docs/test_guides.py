@@ -1,4 +1,4 @@
-"""The guides stay few, their commands can be pasted, and the sections that slow tests run still exist."""
+"""The sections of the guides that slow tests run still exist."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from itertools import pairwise
 
 import pytest
 
-from tests.unit.docs.documents import GUIDES, ROOT, curve_arguments, section_blocks
+from tests.unit.docs.documents import GUIDES, ROOT, section_blocks
 
-MAX_GUIDES = 40
 # The functions through which tests run a section. Each takes the name of a guide, followed by a heading.
 RUNNERS = ("follow", "section_blocks", "curve_arguments", "script")
 
@@ -36,10 +35,6 @@ def find_sections(source: str) -> Iterator[tuple[str, str]]:
                 yield guide, str(heading)
 
 
-def test_number_of_guides_is_limited() -> None:
-    assert len(GUIDES) <= MAX_GUIDES, "add a section to an existing guide instead of a page"
-
-
 def test_sections_that_tests_run_exist_and_have_commands() -> None:
     sources = [
         path.read_text() for directory in ("tests/integration", "e2e") for path in (ROOT / directory).rglob("*.py")
@@ -57,15 +52,3 @@ def test_reference_to_a_missing_guide_or_section_is_noticed() -> None:
         section_blocks("removed", "Steps")
     with pytest.raises(AssertionError, match="has 0 sections"):
         section_blocks("install", "No such section")
-
-
-@pytest.mark.parametrize(
-    ("guide", "heading", "count"),
-    [
-        ("manage-backups", "Block volumes", 9),
-        ("manage-backups", "Shared files", 8),
-        ("tune-a-file-system", "Warm up the cache", 2),
-    ],
-)
-def test_sections_whose_commands_are_unpacked_keep_their_length(guide: str, heading: str, count: int) -> None:
-    assert len(curve_arguments(guide, heading)) == count

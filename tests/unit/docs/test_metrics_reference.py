@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from curve_storage.telemetry import claims
-from tests.unit.docs.public_names import LIST_FILE
+from tests.formats import public_names
 from tests.unit.docs.test_commands_and_yaml import generator
 
 
@@ -18,7 +18,7 @@ def declared() -> list[Any]:
 
 
 def test_reference_lists_every_public_metric_once(declared: list[Any]) -> None:
-    public = re.findall(r"(?m)^metric (\w+?)(?:_total)?$", LIST_FILE.read_text())
+    public = re.findall(r"(?m)^metric (\w+?)(?:_total)?$", "\n".join(public_names.collect()))
     assert sorted(each.name.removesuffix("_total") for each in declared) == sorted(public)
 
 

@@ -47,6 +47,16 @@ def test_every_binary_layout_belongs_to_a_sample() -> None:
 
 # ---- The checks accept additions and reject everything else.
 
+
+@pytest.mark.parametrize("kind", ["metric", "status", "config", "field"])
+def test_public_name_can_be_added_but_not_removed_or_renamed(kind: str) -> None:
+    lines = (VERSIONS[-1] / declarations.FILE).read_text().splitlines()
+    first, *others = frozen = [line for line in lines if line.startswith(f"{kind} ")]
+    assert declarations.find_broken(frozen, [*frozen, f"{kind} added"]) == []
+    assert declarations.find_broken(frozen, others) == [first]
+    assert declarations.find_broken(frozen, [*others, f"{first}_renamed"]) == [first]
+
+
 FIELDS = [("size", int), ("is_open", bool, False), ("is_shared", bool, False)]
 
 
