@@ -81,7 +81,7 @@ compiled: build/compiled/ready ## Compile the data path with mypyc into build/co
 build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
 	@echo "compiled: C extensions of the hot modules (up to 6 minutes)"
 	@mkdir -p build && touch build/compiled.started
-	@python -m e2e.testcluster.images.wheel build/compiled
+	@python -m testkit.testcluster.images.wheel build/compiled
 	@mv build/compiled.started $@
 
 sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
@@ -104,7 +104,7 @@ test-kubernetes: tools ## Run the tests on a local three-node Kubernetes cluster
 SUITES := $(if $(filter files,$(or $(PART),files)),conformance-suites)
 
 test-full: tools compiled $(SUITES) ## Run all tests, including the slow ones, and report coverage; PART=files runs one part
-	python -m e2e.part_programs $(PART)
+	python -m tests.runner.part_programs $(PART)
 	PATH=$(CURVE_CACHE)/suites/bin:$$PATH $(SUITE) --full $(PART)
 
 test-parts: setup ## List the parts of test-full

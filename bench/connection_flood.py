@@ -13,12 +13,10 @@ import os
 import resource
 import selectors
 import socket
-import ssl
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -26,24 +24,15 @@ from typing import Any
 import grpc
 import uvloop
 
-from curve_operator.pki import authority
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.startup.config import TlsFiles
 from curve_storage.startup.programs import raise_open_file_limit
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
-from curve_storage.wire.tls import SERVER_NAME
+from testkit.tls_handshake import client_hello, write_certificate
 
 TIMEOUT_SECONDS = 5.0
-
-
-def write_certificate(directory: Path) -> TlsFiles:
-    issuer = authority.new_authority("bench", datetime.now(UTC))
-    pair = authority.issue(issuer, "bench", [SERVER_NAME], datetime.now(UTC))
-    for name, data in (("ca", issuer.bundle()), ("cert", pair.cert), ("key", pair.key)):
-        (directory / name).write_bytes(data)
-    return TlsFiles(ca=directory / "ca", cert=directory / "cert", key=directory / "key")
 
 
 def serve(tls: TlsFiles, open_files: int, ports: Connection) -> None:
@@ -63,16 +52,6 @@ def serve(tls: TlsFiles, open_files: int, ports: Connection) -> None:
     logs.configure("warning", "bench", "server")
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
     uvloop.run(run())
-
-
-def client_hello() -> bytes:
-    """Return the first message of a TLS handshake, which makes a server compute a key and a signature."""
-    context = ssl.create_default_context()
-    sent = ssl.MemoryBIO()
-    context.set_alpn_protocols(["h2"])
-    with suppress(ssl.SSLWantReadError):
-        context.wrap_bio(ssl.MemoryBIO(), sent, server_hostname=SERVER_NAME).do_handshake()
-    return sent.read()
 
 
 def flood(port: int, options: argparse.Namespace, opened: Any) -> None:

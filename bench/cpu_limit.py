@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.harness import proc_stats
-from e2e.testcluster.host import cgroups
+from testkit.playground import proc_stats
+from testkit.testcluster.host import cgroups
 
 _PERIOD_MICROSECONDS = 100_000
 

@@ -21,7 +21,6 @@ from unittest.mock import patch
 
 from aiohttp import ClientSession, web
 
-from bench.harness.cluster import benchmark_cluster, progress, workspace
 from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.cli.commands.diagnose import open_collector
 from curve_storage.cli.connect import connect_mds
@@ -33,6 +32,7 @@ from curve_storage.dashboard.server import MONITOR, create_app
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, GiB, KiB
+from testkit.playground.cluster import benchmark_cluster, progress, workspace
 
 GOAL_SECONDS = 1.0
 GOAL_MIB = 200

@@ -26,12 +26,12 @@ from typing import Any
 from rich.table import Table
 
 from bench.harness import output
-from bench.harness.cluster import LogFunction, progress
 from bench.harness.goals import Goal, verdict_for_upper_limit
 from bench.harness.latency_probe import median_and_max
 from curve_storage.errors import CurveError
-from e2e.smoke.workload import DEFAULT, claim, pod
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.workload import DEFAULT, claim, pod
+from testkit.playground.cluster import LogFunction, progress
+from testkit.testcluster.cluster import KubeCluster
 
 LABEL = "curve-bench"
 GOALS = {"bound": Goal(1.0, 1.0), "ready": Goal(5.0, 5.0), "burst": Goal(30.0, 30.0)}

@@ -29,9 +29,9 @@ from rich.table import Table
 from bench.block.compare import checkouts, resolve
 from bench.harness import output
 from bench.harness.history import ROOT
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.paths import ClusterPaths
-from e2e.testcluster.progress import Progress
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.paths import ClusterPaths
+from testkit.testcluster.progress import Progress
 
 LOGS = ROOT / "build" / "quick-start"
 NOT_COPIED = ("box", "wheels")

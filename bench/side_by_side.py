@@ -33,17 +33,18 @@ from rich.table import Table
 
 from bench.block.compare import checkouts, resolve
 from bench.harness import goals, output, profilers, two_mount_jobs, volume_jobs
-from bench.harness.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
-from bench.harness.fs_cluster import is_listening, volume_store, wait_until
 from bench.harness.history import ROOT
 from bench.harness.steps import CPU_KINDS, Meter, Step
-from bench.peers import ceph, files, gluster, sandbox, seaweed
+from bench.peers import ceph, files, gluster, seaweed
 from bench.peers.installation import install
 from curve_storage.crypto import keyring
 from curve_storage.playground import state
 from curve_storage.units import GiB, MiB
-from e2e.testcluster.images import wheel
-from e2e.testcluster.paths import ClusterPaths
+from testkit import sandbox
+from testkit.playground.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
+from testkit.playground.fs_cluster import is_listening, volume_store, wait_until
+from testkit.testcluster.images import wheel
+from testkit.testcluster.paths import ClusterPaths
 
 _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
     "cephfs": ceph.Ceph,

@@ -17,9 +17,9 @@ import yaml
 
 from curve_operator.components import etcd
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument
-from e2e.testcluster.command import run
-from e2e.testcluster.images import wheel
-from e2e.testcluster.paths import REPOSITORY, ClusterPaths
+from testkit.testcluster.command import run
+from testkit.testcluster.images import wheel
+from testkit.testcluster.paths import REPOSITORY, ClusterPaths
 
 OUTPUT = REPOSITORY / "build" / "release"
 # Without a dot or a port in the first component, Docker would take it for a user on Docker Hub.

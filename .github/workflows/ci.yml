@@ -31,6 +31,6 @@ jobs:
     - uses: actions/cache@v5
       with:
         path: ~/.cache/curve/bin
-        key: programs-${{ hashFiles('e2e/testcluster/programs/**', 'e2e/testcluster/images/*.py') }}
+        key: programs-${{ hashFiles('testkit/testcluster/programs/**', 'testkit/testcluster/images/*.py') }}
         restore-keys: programs-
     - run: make ci

@@ -44,7 +44,7 @@ jobs:
     - uses: actions/cache/restore@v5
       with:
         path: ~/.cache/curve/bin
-        key: programs-${{ hashFiles('e2e/testcluster/programs/**', 'e2e/testcluster/images/*.py') }}
+        key: programs-${{ hashFiles('testkit/testcluster/programs/**', 'testkit/testcluster/images/*.py') }}
         restore-keys: programs-
     - run: make test-full PART="$TEST_PART"
       env:

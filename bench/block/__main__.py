@@ -26,11 +26,11 @@ from rich.table import Table
 from bench.block import baseline
 from bench.harness import history, output
 from bench.harness.block_jobs import JOBS, KEYS, Job, Result, fill, run
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.goals import FUSE_OF_NBD, OF_BASELINE, verdict
 from bench.harness.history import HISTORY, ratios
 from curve_storage.playground.processes import usage
 from curve_storage.units import GiB, MiB, format_size, parse_size
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
 
 TARGETS = ("raw", "bare", "unsynced", "fuse", "nbd")
 

@@ -16,7 +16,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.block.snapshots import Figure, print_figures, ratio
-from bench.harness.cluster import UP_TIMEOUT, LogFunction, progress, workspace
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -26,6 +25,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.store.repository import PREFIX
 from curve_storage.units import GiB, KiB, MiB
+from testkit.playground.cluster import UP_TIMEOUT, LogFunction, progress, workspace
 
 _VOLUME = "/bench"
 _RESTORED = "/bench-restored"

@@ -23,10 +23,10 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
 
-from bench.harness.cluster import mark_of
 from curve_storage.block.attach import nbd_protocol as nbd
 from curve_storage.playground.processes import MARK
 from curve_storage.units import KiB, MiB
+from testkit.playground.cluster import mark_of
 
 _LOG = 64 * MiB
 _LARGE = 64 * KiB
@@ -238,7 +238,7 @@ def _pair() -> tuple[socket.socket, socket.socket]:
 def serve(directory: Path, size: int, *, synced: bool = True) -> Iterator[str]:
     """Run the four processes with a volume of `size` bytes, and yield the path of the NBD socket.
 
-    `directory` must come from `bench.harness.cluster.workspace`.
+    `directory` must come from `testkit.playground.cluster.workspace`.
     """
     place = str(directory / "bare.socket")
     with ExitStack() as stack:

@@ -28,11 +28,11 @@ from rich.table import Table
 
 from bench.harness import output
 from bench.harness.block_jobs import JOBS, KEYS, fill, run
-from bench.harness.cluster import LogFunction, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.history import ROOT
 from curve_storage.units import GiB, MiB
-from e2e.testcluster.images import wheel
-from e2e.testcluster.paths import ClusterPaths
+from testkit.playground.cluster import LogFunction, benchmark_cluster, passes, progress, require, workspace
+from testkit.testcluster.images import wheel
+from testkit.testcluster.paths import ClusterPaths
 
 SIZE = 512 * MiB
 """The size in bytes of the area that the jobs read and write."""

@@ -16,9 +16,10 @@ from pathlib import Path
 from rich.markup import escape
 from rich.table import Table
 
-from bench.harness import block_jobs, counters, output, proc_stats, profilers
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
+from bench.harness import block_jobs, counters, output, profilers
 from curve_storage.units import GiB, MiB
+from testkit.playground import proc_stats
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 
 SIZE = 64 * MiB
 """The size in bytes of the area that the job reads and writes."""

@@ -7,7 +7,6 @@ another, and all but the local disk keep three replicas. Missing Debian packages
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 import os
 import signal
@@ -20,13 +19,15 @@ from typing import Any
 
 from rich.table import Table
 
-from bench.harness import block_jobs, database_jobs, mariadb, output
-from bench.harness.cluster import LogFunction, benchmark_cluster, mark_of, passes, progress, require, workspace
+from bench.harness import block_jobs, database_jobs, output
 from bench.harness.history import ROOT
-from bench.peers import ceph, gluster, sandbox
+from bench.peers import ceph, gluster
 from bench.peers.installation import install
-from curve_csi.block import filesystem
 from curve_storage.units import GiB, MiB
+from testkit import sandbox
+from testkit.databases import mariadb
+from testkit.databases.xfs import mount_xfs
+from testkit.playground.cluster import LogFunction, benchmark_cluster, mark_of, passes, progress, require, workspace
 
 SYSTEMS = ("local", "curve", "ceph", "gluster")
 GOALS = {"ceph": 2.0, "gluster": 1.5}
@@ -37,16 +38,6 @@ DURABILITY = (
     "Each commit is synced: on one disk locally, on two of three replicas in Curve, and on all three in Ceph and "
     "GlusterFS."
 )
-
-
-def mount_xfs(device: str, directory: Path, cleanup: ExitStack) -> Path:
-    """Format a blank device as the CSI driver does, and mount it below `directory`."""
-    place = directory / "xfs"
-    place.mkdir()
-    asyncio.run(filesystem.prepare(device, "xfs", "", read_only=False, written=False))
-    sandbox.command(["mount", device, str(place)])
-    cleanup.callback(sandbox.command, ["umount", str(place)], timeout=180)
-    return place
 
 
 def start_curve(directory: Path, cleanup: ExitStack, report: LogFunction) -> Path:

@@ -17,10 +17,10 @@ from statistics import median
 
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness import block_jobs
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
-from bench.harness.proc_stats import cpu_seconds
 from curve_storage.crypto import keyring
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, parse_size
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
+from testkit.playground.proc_stats import cpu_seconds
 
 _GOALS = {"write_4k_qd32": 0.85, "read_1m_qd4": 0.6, "write_1m_qd4": 0.7}
 

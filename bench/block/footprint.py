@@ -20,14 +20,15 @@ from pathlib import Path
 
 from rich.table import Table
 
-from bench.harness import block_jobs, output, proc_stats
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from bench.harness import block_jobs, output
 from bench.harness.goals import Goal, verdict_for_upper_limit
 from curve_storage.errors import CurveError
 from curve_storage.playground.processes import is_alive
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB, MiB, format_size, parse_size
+from testkit.playground import proc_stats
+from testkit.playground.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
 
 MB = 1_000_000
 IDLE = Goal(150 * MB, 100 * MB)

@@ -23,14 +23,13 @@ from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
 
-from bench.block.databases import mount_xfs
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
-from bench.harness.database_jobs import postgres_server
-from bench.harness.fs_cluster import is_listening
-from bench.harness.postgresql import AS_POSTGRES, program
-from bench.peers.sandbox import Daemons, command
 from curve_storage.units import GiB, KiB, MiB
-from e2e.testcluster.paths import ClusterPaths
+from testkit.databases.postgresql import AS_POSTGRES, postgres_server, program
+from testkit.databases.xfs import mount_xfs
+from testkit.playground.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import is_listening
+from testkit.sandbox import Daemons, command
+from testkit.testcluster.paths import ClusterPaths
 
 GOAL_SECONDS = 30.0
 _KEY = "benchmark"

@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
-from bench.harness import block_jobs, output, proc_stats
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
+from bench.harness import block_jobs, output
 from curve_storage.units import GiB, MiB
+from testkit.playground import proc_stats
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 
 SIZE = 64 * MiB
 """The size in bytes of the area that the jobs read and write."""

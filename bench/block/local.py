@@ -15,15 +15,23 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from bench.block.databases import mount_xfs
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness import block_jobs, database_jobs
-from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
-from bench.harness.proc_stats import cpu_seconds
-from bench.peers.sandbox import command
 from curve_storage.model.pool_names import DEFAULT_POOL, local_pool_name
 from curve_storage.playground.layout import NODE
 from curve_storage.units import GiB, MiB, parse_size
+from testkit.databases.xfs import mount_xfs
+from testkit.playground.cluster import (
+    LOG_SIZE,
+    BenchmarkCluster,
+    benchmark_cluster,
+    passes,
+    progress,
+    require,
+    workspace,
+)
+from testkit.playground.proc_stats import cpu_seconds
+from testkit.sandbox import command
 
 _POOLS = {"local": local_pool_name("local", NODE), "replicated": DEFAULT_POOL}
 _AREA_BYTES = 64 * MiB

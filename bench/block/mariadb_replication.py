@@ -17,12 +17,12 @@ from pathlib import Path
 from statistics import median
 from time import monotonic
 
-from bench.block.databases import mount_xfs
 from bench.block.snapshots import Figure, print_figures
-from bench.harness import mariadb
-from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, progress, require, workspace
-from bench.harness.mariadb import MariaDb
 from curve_storage.units import GiB, parse_size
+from testkit.databases import mariadb
+from testkit.databases.mariadb import MariaDb
+from testkit.databases.xfs import mount_xfs
+from testkit.playground.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, progress, require, workspace
 
 GOAL_ROWS_PER_SECOND = 15_000
 GOAL_LAG_SECONDS = 1.0

@@ -20,10 +20,19 @@ from pathlib import Path
 from rich.markup import escape
 from rich.table import Table
 
-from bench.harness import block_jobs, output, proc_stats, profilers
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, passes, progress, require, workspace
+from bench.harness import block_jobs, output, profilers
 from curve_storage.playground.processes import ProcessIdentity
 from curve_storage.units import GiB, MiB, parse_size
+from testkit.playground import proc_stats
+from testkit.playground.cluster import (
+    BenchmarkCluster,
+    LogFunction,
+    benchmark_cluster,
+    passes,
+    progress,
+    require,
+    workspace,
+)
 
 
 @dataclass

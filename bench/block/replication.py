@@ -22,9 +22,6 @@ from statistics import mean
 
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness import block_jobs
-from bench.harness import replicated_database as database
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, passes, progress, require, workspace
-from bench.harness.database_jobs import postgres_server
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.cli.commands.backup import connect_service
 from curve_storage.cli.connect import call_mds
@@ -32,6 +29,17 @@ from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.bucket import PREFIX
 from curve_storage.units import GiB, KiB, MiB
+from testkit.databases import replicated_database as database
+from testkit.databases.postgresql import postgres_server
+from testkit.playground.cluster import (
+    BenchmarkCluster,
+    LogFunction,
+    benchmark_cluster,
+    passes,
+    progress,
+    require,
+    workspace,
+)
 
 _ALLOWANCE_BYTES = 64 * KiB
 _MERGE_SECONDS = 120

@@ -22,10 +22,9 @@ from statistics import median
 from typing import TypeVar
 
 from bench.harness import block_jobs, output
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, mark_of, passes, progress, require, workspace
 from bench.harness.history import ROOT
 from bench.harness.latency_probe import Probe
-from bench.peers import ceph, sandbox
+from bench.peers import ceph
 from bench.peers.installation import install
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.block.client.volume import BlockVolume
@@ -36,6 +35,16 @@ from curve_storage.playground.demo import DirectDevice
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB, parse_size
+from testkit import sandbox
+from testkit.playground.cluster import (
+    BenchmarkCluster,
+    benchmark_cluster,
+    mark_of,
+    passes,
+    progress,
+    require,
+    workspace,
+)
 
 T = TypeVar("T")
 

@@ -21,15 +21,6 @@ from pathlib import Path
 from rich.table import Table
 
 from bench.harness import block_jobs, output
-from bench.harness.cluster import (
-    UP_TIMEOUT,
-    BenchmarkCluster,
-    LogFunction,
-    benchmark_cluster,
-    progress,
-    require,
-    workspace,
-)
 from bench.harness.latency_probe import Probe, Wait, median_and_max
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -38,7 +29,16 @@ from curve_storage.playground.processes import ProcessIdentity, identity, is_ali
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB, parse_size
 from curve_storage.wire.messages import split_group
-from e2e.chaos.replica_check import chunks_of
+from testkit.playground.cluster import (
+    UP_TIMEOUT,
+    BenchmarkCluster,
+    LogFunction,
+    benchmark_cluster,
+    progress,
+    require,
+    workspace,
+)
+from testkit.playground.replica_check import chunks_of
 
 # Seconds after which a stall is treated as permanent.
 MAX_STALL_SECONDS = 120.0

@@ -16,9 +16,18 @@ from time import monotonic
 from typing import NamedTuple
 
 from bench.block.snapshots import Figure, print_figures, ratio
-from bench.harness import block_jobs, output, proc_stats
-from bench.harness.cluster import LOG_SIZE, BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
+from bench.harness import block_jobs, output
 from curve_storage.units import GiB, MiB, parse_size
+from testkit.playground import proc_stats
+from testkit.playground.cluster import (
+    LOG_SIZE,
+    BenchmarkCluster,
+    benchmark_cluster,
+    passes,
+    progress,
+    require,
+    workspace,
+)
 
 VOLUMES = 10
 _KEYS = ("write_4k_qd32", "read_4k_qd32", "write_1m_qd4", "read_1m_qd4")

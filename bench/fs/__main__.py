@@ -22,7 +22,6 @@ from statistics import median
 
 from bench.harness import fs_jobs as jobs
 from bench.harness import output
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 from bench.harness.history import ROOT
 from bench.peers import files as peers
 from bench.peers import libfuse
@@ -30,6 +29,7 @@ from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB, MiB
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 
 _MOUNT_MEMORY = 150
 _SPARE_WITHIN = 3.0

@@ -16,8 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from bench.harness.cluster import benchmark_cluster, progress, workspace
-from bench.harness.fs_cluster import TIMEOUT, cold_mount, on_cluster
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.maintenance.session import open_session
@@ -27,6 +25,8 @@ from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import volumehost_pb2
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB
+from testkit.playground.cluster import benchmark_cluster, progress, workspace
+from testkit.playground.fs_cluster import TIMEOUT, cold_mount, on_cluster
 
 GOAL_MIB = 200
 _NAME = "memory"

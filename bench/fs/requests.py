@@ -15,12 +15,13 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from bench.harness import output, proc_stats
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
-from bench.harness.fs_cluster import read_samples
+from bench.harness import output
 from bench.harness.steps import Meter, Step
 from bench.harness.two_mount_jobs import JOBS, sync_directory
 from curve_storage.units import GiB, KiB
+from testkit.playground import proc_stats
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import read_samples
 
 _METASERVERS = 3
 _REPORT_SECONDS = 1.5

@@ -23,9 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench import cpu_limit
-from bench.harness import output, proc_stats
-from bench.harness.cluster import LogFunction, benchmark_cluster, progress, require, workspace
-from bench.harness.fs_cluster import TIMEOUT, on_cluster
+from bench.harness import output
 from bench.harness.history import ROOT
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
@@ -33,6 +31,9 @@ from curve_storage.fs.admin import lifecycle, partitions, paths, quotas
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.units import GiB
+from testkit.playground import proc_stats
+from testkit.playground.cluster import LogFunction, benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import TIMEOUT, on_cluster
 
 METASERVERS = 6
 CASES = (("lookups", 1), ("lookups", 2), ("lookups", 3), ("creates", 1), ("creates", 2), ("creates", METASERVERS))

@@ -22,8 +22,6 @@ from pathlib import Path
 
 from bench.fs.space import Row, time_writes
 from bench.harness import output
-from bench.harness.cluster import benchmark_cluster, progress, workspace
-from bench.harness.fs_cluster import TIMEOUT, cold_mount, on_cluster, volume_store, wait_until
 from bench.harness.history import ROOT
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
@@ -33,6 +31,8 @@ from curve_storage.objectstore.api import list_pages
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.units import GiB, KiB
+from testkit.playground.cluster import benchmark_cluster, progress, workspace
+from testkit.playground.fs_cluster import TIMEOUT, cold_mount, on_cluster, volume_store, wait_until
 
 _NAME = "snapshots"
 _FILE_SIZE = 64 * KiB

@@ -23,19 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
-from bench.block.fsync import Log
-from bench.fs import neighbour
-from bench.harness import mariadb, output
-from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
-from bench.harness.fs_cluster import (
-    TIMEOUT,
-    cold_mount,
-    is_listening,
-    on_cluster,
-    read_metric,
-    volume_store,
-    wait_until,
-)
+from bench.harness import output
 from bench.harness.history import ROOT
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
@@ -51,6 +39,19 @@ from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.playground.processes import terminate
 from curve_storage.units import GiB, KiB, MiB
+from testkit.databases import mariadb
+from testkit.playground.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import (
+    TIMEOUT,
+    cold_mount,
+    is_listening,
+    on_cluster,
+    read_metric,
+    volume_store,
+    wait_until,
+)
+from testkit.workloads import neighbour
+from testkit.workloads.synced_log import Log
 
 T = TypeVar("T")
 JOBS = ("reads", "appends", "overwrites", "latency", "mariadb")
@@ -223,7 +224,7 @@ class Job:
         yield Row.ratio("MariaDB commit / on a volume with xfs", ours, theirs, "ms", 2.2)
 
     def neighbour(self) -> Iterator[Row]:
-        """See `bench.fs.neighbour`."""
+        """See `testkit.workloads.neighbour`."""
         for name, limit in neighbour.quotas_for(_STORE_SIZE).items():
             self._cluster.curve("fs", "quota", self._name, "--directory", name, "--size", f"{limit // MiB}Mi")
         with self._worker(), self._second_mount() as reader:

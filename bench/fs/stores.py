@@ -20,8 +20,6 @@ from pathlib import Path
 from bench import cpu_limit
 from bench.fs.space import Row
 from bench.harness import output
-from bench.harness.cluster import LogFunction, benchmark_cluster, progress, require, workspace
-from bench.harness.fs_cluster import TIMEOUT, cold_mount, on_cluster, volume_store
 from bench.harness.history import ROOT
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
@@ -31,6 +29,8 @@ from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.units import GiB, MiB
+from testkit.playground.cluster import LogFunction, benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import TIMEOUT, cold_mount, on_cluster, volume_store
 
 _GOAL = 1.7
 _FILE_MIB = 4

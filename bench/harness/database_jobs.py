@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.harness import disk_stats
-from bench.harness.cluster import LogFunction
-from bench.harness.mariadb import MariaDb
-from bench.harness.postgresql import AS_POSTGRES, program
-from bench.peers.sandbox import Daemons, command, succeeds
+from testkit.databases.mariadb import MariaDb
+from testkit.databases.postgresql import AS_POSTGRES, postgres_server, program
+from testkit.playground.cluster import LogFunction
+from testkit.sandbox import command
 
 CLIENTS = (1, 8)
 _TIMEOUT = 300.0
@@ -87,26 +87,6 @@ def _run_round(job: Job, clients: int, seconds: int, places: dict[str, Path]) ->
         for name, place in places.items()
         for counter, value in disk_stats.read(place).items()
     }
-
-
-@contextmanager
-def postgres_server(data: Path) -> Iterator[Callable[..., str]]:
-    """Run a server, and yield a function that runs a client program against it."""
-
-    def run_client(name: str, *arguments: str) -> str:
-        return command([str(program(name)), *connection, *arguments, "postgres"], timeout=_TIMEOUT)
-
-    with tempfile.TemporaryDirectory() as scratch:
-        shutil.chown(scratch, "postgres")
-        daemons = Daemons(Path(scratch, "log"))
-        connection = (f"--host={scratch}", "--username=postgres")
-        options = ["-D", str(data), "-k", scratch, "--listen_addresses=", "--shared_buffers=256MB", "--autovacuum=off"]
-        daemons.start("postgres", [*AS_POSTGRES, str(program("postgres")), *options])
-        try:
-            daemons.until("PostgreSQL to start", lambda: succeeds([str(program("pg_isready")), *connection]), _TIMEOUT)
-            yield run_client
-        finally:
-            daemons.stop(_TIMEOUT)
 
 
 @contextmanager

@@ -10,10 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.harness import block_jobs, disk_stats, goals, proc_stats
+from bench.harness import block_jobs, disk_stats, goals
 from curve_storage.playground import Playground
 from curve_storage.playground.processes import command_line
 from curve_storage.units import KiB, MiB
+from testkit.playground import proc_stats
 
 PROCESS_KINDS = {
     "data process": ("filesystem_process", "volume_process"),

@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 
 from bench.harness import block_jobs, goals
-from bench.harness.cluster import BenchmarkCluster, passes
 from bench.harness.steps import Step
 from curve_storage.units import CHUNK_SIZE, MiB
+from testkit.playground.cluster import BenchmarkCluster, passes
 
 JOBS = (*block_jobs.KEYS, "block_unwritten", "block_disk_reads", "ten_volumes")
 MDS_SETTINGS = {"CURVE_MIN_VOLUME_SIZE": str(CHUNK_SIZE), "CURVE_VOLUME_GRANULARITY": str(CHUNK_SIZE)}

@@ -28,7 +28,6 @@ from unittest.mock import patch
 import uvloop
 
 from bench.harness import output
-from bench.harness.cluster import issue_certificate
 from curve_storage.startup.config import TlsFiles
 from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
@@ -37,6 +36,7 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.tls import SERVER_NAME, TlsContexts
+from testkit.playground.cluster import issue_certificate
 
 META = bytes(64)
 VARIANTS = ("echo", "plain", "TLS", "loop TLS")

@@ -1,7 +1,7 @@
 """Compare Curve with Ceph and GlusterFS, using the same fio jobs on the same disk. Requires root.
 
 Missing Debian packages are installed without starting their daemons. Each system then runs with three replicas in a
-sandbox (`bench.peers.sandbox`). The results are printed and written to `build/peers.json`. A killed run leaves no
+sandbox (`testkit.sandbox`). The results are printed and written to `build/peers.json`. A killed run leaves no
 processes, and the next run deletes its data.
 """
 
@@ -18,12 +18,13 @@ from typing import Any
 from bench.block import __main__ as block
 from bench.harness import output
 from bench.harness.block_jobs import JOBS, KEYS
-from bench.harness.cluster import LogFunction, mark_of, progress, require, workspace
 from bench.harness.history import ROOT
-from bench.peers import ceph, gluster, sandbox
+from bench.peers import ceph, gluster
 from bench.peers.installation import install
 from bench.peers.report import SYSTEMS, durability, table
 from curve_storage.units import MiB, parse_size
+from testkit import sandbox
+from testkit.playground.cluster import LogFunction, mark_of, progress, require, workspace
 
 PACKAGES = {"ceph": ceph.PACKAGES, "gluster": gluster.PACKAGES, "gluster-strict": gluster.PACKAGES}
 PROGRAMS = {"ceph": ceph.PROGRAMS, "gluster": gluster.PROGRAMS, "gluster-strict": gluster.PROGRAMS}

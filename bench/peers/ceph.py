@@ -11,8 +11,8 @@ import os
 import uuid
 from pathlib import Path
 
-from bench.peers.sandbox import Daemons, command, succeeds
 from curve_storage.units import GiB, MiB
+from testkit.sandbox import Daemons, command, succeeds
 
 PACKAGES = {
     "ceph-mon": "the monitor",

@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 from bench.harness import fs_jobs as jobs
-from bench.harness.cluster import mark_of
-from bench.peers import ceph, gluster, sandbox
+from bench.peers import ceph, gluster
 from bench.peers.installation import install
+from testkit import sandbox
+from testkit.playground.cluster import mark_of
 
 PACKAGES = {"gluster": gluster.PACKAGES, "cephfs": ceph.PACKAGES | ceph.FILE_PACKAGES}
 _TIMEOUT = 1800.0

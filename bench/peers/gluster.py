@@ -10,7 +10,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from bench.peers.sandbox import Daemons, command, succeeds
+from testkit.sandbox import Daemons, command, succeeds
 
 PACKAGES = {
     "glusterfs-server": "glusterd and bricks",

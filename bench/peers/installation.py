@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from e2e.testcluster import packages
-from e2e.testcluster.progress import Progress
+from testkit.testcluster import packages
+from testkit.testcluster.progress import Progress
 
 _POLICY = Path("/usr/sbin/policy-rc.d")
 _POLICY_TEXT = "#!/bin/sh\n# made by bench.peers: no daemon is to be started by installing it\nexit 101\n"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench.harness.fs_jobs import run
 from bench.peers.installation import install
-from bench.peers.sandbox import die_with_parent
+from testkit.sandbox import die_with_parent
 
 MAX_FILES = 15_000
 """The most files to create, because the example keeps a file descriptor open for each."""

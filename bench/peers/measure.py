@@ -10,11 +10,11 @@ from statistics import median
 from typing import Any
 
 from bench.harness import block_jobs
-from bench.harness.cluster import progress
 from bench.harness.output import subset_of
-from bench.peers import sandbox
 from bench.peers.ceph import Ceph
 from bench.peers.gluster import Gluster
+from testkit import sandbox
+from testkit.playground.cluster import progress
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:

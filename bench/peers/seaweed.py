@@ -8,11 +8,11 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from bench.harness.fs_cluster import is_listening
-from bench.peers.sandbox import Daemons
-from e2e.testcluster.images import conda as conda
-from e2e.testcluster.paths import ClusterPaths
-from e2e.testcluster.progress import Progress
+from testkit.playground.fs_cluster import is_listening
+from testkit.sandbox import Daemons
+from testkit.testcluster.images import conda as conda
+from testkit.testcluster.paths import ClusterPaths
+from testkit.testcluster.progress import Progress
 
 _MASTER = "127.0.0.1:9333"
 _FILER = "127.0.0.1:8888"

@@ -15,44 +15,24 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from rich.table import Table
 
-from bench.harness import output, proc_stats
+from bench.harness import output
 from bench.scale.report import Report
 from curve_operator import names
 from curve_storage.errors import CurveError
-from curve_storage.units import GiB, MiB, parse_size
-from e2e.smoke.install import NAMESPACE
-from e2e.testcluster.cluster import KubeCluster
+from curve_storage.units import GiB, MiB
+from testkit.installation.install import NAMESPACE
+from testkit.installation.pod_requests import requests_of
+from testkit.playground import proc_stats
+from testkit.testcluster.cluster import KubeCluster
 
 SAMPLE_SECONDS = 5.0
 """The time between samples. Each one reads the page tables of all processes, which slows them down."""
 # The systemd cgroup driver writes the UID with underscores.
 _POD_UID = re.compile(r"pod([0-9a-f_-]{36})")
-
-
-class Requests(NamedTuple):
-    """The resource requests of one pod."""
-
-    millicores: int
-    memory: int
-
-
-def requests_of(pod_spec: Mapping[str, Any]) -> Requests:
-    """Return what the scheduler reserves: the sum of the containers, or the largest init container if it is larger."""
-
-    def of(container: Mapping[str, Any]) -> Requests:
-        given = container.get("resources", {}).get("requests", {})
-        cpu = str(given.get("cpu", "0"))
-        millicores = int(cpu[:-1]) if cpu.endswith("m") else round(1000 * float(cpu))
-        return Requests(millicores, parse_size(str(given.get("memory", "0"))))
-
-    running = [of(each) for each in pod_spec["containers"]]
-    total = Requests(sum(each.millicores for each in running), sum(each.memory for each in running))
-    stages = [total, *map(of, pod_spec.get("initContainers", ()))]
-    return Requests(max(each.millicores for each in stages), max(each.memory for each in stages))
 
 
 def processes_of_pods() -> dict[int, str]:

@@ -28,8 +28,6 @@ from pathlib import Path
 import aiohttp
 import yaml
 
-from bench.harness import proc_stats
-from bench.harness.cluster import mark_of, progress, workspace
 from bench.harness.output import subset_of
 from bench.scale.generated_cluster import FIRST_VOLUME, GeneratedCluster, SimulatedChunkserver, SimulatedWriter
 from bench.scale.report import Report
@@ -50,6 +48,8 @@ from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 from curve_storage.units import GiB, MiB, TiB
 from curve_storage.wire.token import Keyring
+from testkit.playground import proc_stats
+from testkit.playground.cluster import mark_of, progress, workspace
 
 STEPS = ("calls", "takeover", "restore", "volume")
 NAMES = ("mds1", "mds2", "mds3")

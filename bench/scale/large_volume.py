@@ -14,11 +14,11 @@ import time
 from pathlib import Path
 from unittest.mock import patch
 
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 from bench.scale.report import Report
 from curve_csi.block import mkfs
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.units import GiB, MiB
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 
 _PATH = "/large"
 _REMOVAL_SECONDS = 600

@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from bench.scale.fake_cluster import BigCluster, Cost, Size, cpu, resident
 from bench.scale.record_sizes import client_memory, record_bytes
 from bench.scale.report import Report
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.units import MiB, TiB
+from testkit.mds.fake_cluster import BigCluster, Cost, Size, cpu, resident
 
 SIZES = {
     "small": Size(zones=6, per_zone=50, replicas=30),

@@ -21,22 +21,16 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from bench.harness.cluster import UP_TIMEOUT, benchmark_cluster, progress, workspace
-from bench.harness.fs_cluster import on_cluster, read_metric, wait_until
 from bench.scale.report import Report
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories
-from curve_storage.fs.metadata.ops.quotas import get_by_name
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.raft_snapshot import DATABASE
-from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
-from curve_storage.fs.protocol.requests.base import encode
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.gc import GetGcWork
 from curve_storage.fs.protocol.requests.sessions import EvictSession
@@ -45,13 +39,11 @@ from curve_storage.playground.cluster import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import terminate
 from curve_storage.units import GiB, MiB
+from testkit.playground.cluster import UP_TIMEOUT, benchmark_cluster, progress, workspace
+from testkit.playground.fs_cluster import on_cluster, read_metric, wait_until
+from testkit.workloads.generated_files import FILES_PER_SESSION, ORPHANS, generate
 
 _NAME = "scale"
-_FILES_PER_DIRECTORY = 1000
-_FILES_PER_OBJECT = 10
-_FILES_PER_SESSION = 100_000
-_DATA = b"0123456789abcdef"
-_ORPHANS = 100
 _RETENTION = 86400
 """Seconds for which removed files are kept. It outlasts the run, so that only the large PVC's files become due."""
 _PROBE_INTERVAL = 0.02
@@ -62,43 +54,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dir", type=Path, help="directory on the disk to use (default: the temporary directory)")
 
 
-def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> None:
-    """Add files to the empty quota directory `large`, and write their objects to the store's directory."""
-    checksums = encode_checksums(_DATA)
-    inline = Slice(0, len(_DATA), data=_DATA)
-    for first in range(0, files, _FILES_PER_DIRECTORY):
-        partition = Partition(database, filesystem, 0)
-        count = min(_FILES_PER_DIRECTORY, files - first)
-        top = get_by_name(partition, b"large").ino
-        parent = directories.create_inode(partition, CreateInode(top, b"%d" % first, stat.S_IFDIR, 0, 0, 0, 1)).inode
-        assert parent is not None
-        inode = Inode(0, stat.S_IFREG | 0o644, 0, 0, 1, 1, 1, 1, len(_DATA), quota_dir=top)
-        inode.version = 1
-        inode.last_slice_seq = 1
-        inode.stored_bytes = len(_DATA)
-        for number in range(first, first + count):
-            inode.ino = partition.allocate_ino(0)
-            content = inline
-            if not number % _FILES_PER_OBJECT:
-                stored = SliceObjects(1 + number // _FILES_PER_SESSION, number, checksums)
-                path = objects / stored.name(inode.ino, 0)
-                content = Slice(0, len(_DATA), stored)
-                if not number % _FILES_PER_SESSION:
-                    path.parent.mkdir()
-                path.write_bytes(_DATA)
-            partition.put(keys.key(keys.INODE, inode.ino), encode(inode))
-            partition.put(keys.key(keys.SLICE, inode.ino, 0, 1), encode(content))
-            partition.space_change(top).slice_records += content.record_bytes
-            partition.space_change(top).small += len(_DATA) if content is inline else 0
-            directories.store_entry(partition, parent, b"file-%08x" % (number * 0x9E3779B1 % (1 << 32)), inode.ino)
-        parent.entries = count
-        partition.charge_quota(parent, count * len(_DATA), count)
-        partition.space_change(top).live += count * len(_DATA)
-        database.write(partition.changes())
-    for number in range(_ORPHANS):
-        (objects / SliceObjects(1, files + number).name(ROOT_INO, 0)).write_bytes(_DATA)
-
-
 async def _create(cluster: Cluster, store: Path, files: int) -> tuple[int, Path]:
     """Create the file system with two empty PVCs, and return its ID and the directory of its objects."""
     store.mkdir()
@@ -106,7 +61,7 @@ async def _create(cluster: Cluster, store: Path, files: int) -> tuple[int, Path]
     for name in ("other", "large"):
         await quotas.create(cluster, _NAME, name, max_bytes=0)
     async with lifecycle.admin_access(cluster, _NAME) as (grant, metadata):
-        for session_id in range(1, 2 + files // _FILES_PER_SESSION):
+        for session_id in range(1, 2 + files // FILES_PER_SESSION):
             await metadata.execute(ROOT_INO, EvictSession(session_id))
         return grant.filesystem.id, Path(grant.stores(cluster).client(0).where)
 
@@ -152,7 +107,7 @@ async def _scan(cluster: Cluster, report: Report) -> None:
     async with open_session(cluster, _NAME) as session:
         found = await orphans.collect(session)
     # The scan's Bloom filter may hide a few orphans until the next scan.
-    report.check("the scan deletes the orphans, and nothing else", 0.9 * _ORPHANS <= found.objects <= _ORPHANS)
+    report.check("the scan deletes the orphans, and nothing else", 0.9 * ORPHANS <= found.objects <= ORPHANS)
 
 
 async def _delete(cluster: Cluster) -> None:

@@ -14,8 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from bench.harness.cluster import benchmark_cluster, progress, require, workspace
-from bench.harness.fs_cluster import TIMEOUT, on_cluster, read_metric
 from bench.scale.report import Report
 from curve_storage.client.cluster import Cluster
 from curve_storage.playground.layout import NODE
@@ -23,6 +21,8 @@ from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB, MiB, parse_size
 from curve_storage.volumehost.metrics import anonymous_memory
+from testkit.playground.cluster import benchmark_cluster, progress, require, workspace
+from testkit.playground.fs_cluster import TIMEOUT, on_cluster, read_metric
 
 REQUEST_BYTES = 256 * KiB
 CHART_REQUEST_MIB = 64

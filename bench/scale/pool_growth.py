@@ -9,7 +9,7 @@ import argparse
 import random
 
 from bench.scale.report import Report
-from bench.scale.simulated_disks import SimulatedPool, nodes
+from testkit.mds.simulated_disks import SimulatedPool, nodes
 
 SIZES = (1, 2, 4, 8)
 """The sizes of the added disks, in units. The first three disks have two units."""

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import uuid
 
-from bench.scale.fake_cluster import resident
 from curve_storage.block.client.segment_map import SegmentMap
 from curve_storage.clock import ManualClock
 from curve_storage.mds.state.records import (
@@ -23,6 +22,7 @@ from curve_storage.mds.state.records import (
 )
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB, TiB
+from testkit.mds.fake_cluster import resident
 
 COPYSETS = 100_000
 

@@ -15,14 +15,14 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 
-from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, workspace
-from bench.harness.replicated_database import NAME, get_status, wait_for
 from bench.scale.report import Report
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB
+from testkit.databases.replicated_database import NAME, get_status, wait_for
+from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, workspace
 
 _PATH = "/large"
 _CHANGED_BLOCKS = 100

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
 
-from bench.harness.proc_stats import machine_busy
+from testkit.playground.proc_stats import machine_busy
 
 
 @dataclass(frozen=True)

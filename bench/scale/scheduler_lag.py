@@ -9,8 +9,8 @@ import argparse
 import random
 
 from bench.scale.report import Report
-from bench.scale.simulated_disks import Layout, SimulatedPool
 from curve_storage.system.collector_pauses import limit_pauses
+from testkit.mds.simulated_disks import Layout, SimulatedPool
 
 MAX_LAG_MS = 200
 

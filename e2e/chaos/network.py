@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.testcluster.command import run
+from testkit.testcluster.command import run
 
 BRIDGE = "chaos"
 NETWORK = "10.199.0"

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from curve_storage.errors import CurveError
 from curve_storage.playground.processes import ProcessIdentity, is_alive
-from e2e.chaos import growth, plan, replica_check, workloads
+from e2e.chaos import growth, plan, workloads
 from e2e.chaos.copies import CopyChecker
 from e2e.chaos.environment import CHUNKSERVERS, FILESYSTEM, METASERVERS, SERVICES, ChaosEnvironment
 from e2e.chaos.faults import FaultInjector, Outcome
 from e2e.chaos.load_generators import Load
 from e2e.chaos.report import Report, table
 from e2e.chaos.workloads import RESILIENT, VOLUMES, Workloads
+from testkit.playground import replica_check
 
 _HEALTHY_TIMEOUT = 240.0
 # Seconds to wait for in-flight I/O after the loads are stopped.

@@ -24,7 +24,7 @@ from e2e.chaos.load_generators import (
     nbd_access,
 )
 from e2e.chaos.shadow import Shadow
-from e2e.testcluster.command import run
+from testkit.testcluster.command import run
 
 RAW = "/raw"
 FILES = "/files"

@@ -6,9 +6,9 @@ import json
 from abc import ABC, abstractmethod
 from typing import Any
 
-from e2e.testcluster import pods
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import dockerfile
+from testkit.testcluster import pods
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import dockerfile
 
 LEDGER = """CREATE TABLE ledger (
     number BIGINT, line INT, payload TEXT, written TIMESTAMP(6) DEFAULT CURRENT_TIMESTAMP(6), PRIMARY KEY (number, line)

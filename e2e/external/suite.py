@@ -7,11 +7,11 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed, run, stream
-from e2e.testcluster.host.state import image_cache_lock
-from e2e.testcluster.images import catalog, dockerfile, gobuild, oci
-from e2e.testcluster.progress import Progress
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed, run, stream
+from testkit.testcluster.host.state import image_cache_lock
+from testkit.testcluster.images import catalog, dockerfile, gobuild, oci
+from testkit.testcluster.progress import Progress
 
 DEFINITIONS = Path(__file__).resolve().parent
 SUITE, LAUNCHER, AGNHOST = gobuild.STORAGE_TESTS

@@ -16,7 +16,7 @@ from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from e2e.lifecycle.installation import LifecycleInstallation
-from e2e.smoke.install import CLUSTER, NAMESPACE
+from testkit.installation.install import CLUSTER, NAMESPACE
 
 AUTHORITIES = (f"{CLUSTER}-ca", f"{CLUSTER}-etcd-ca")
 

@@ -14,10 +14,10 @@ from curve_storage.errors import CurveError, FailedPrecondition
 from e2e.lifecycle import cpu_priority, run
 from e2e.lifecycle.installation import REQUIRED_DISK_SPACE, LifecycleInstallation
 from e2e.lifecycle.scenarios import SCENARIOS, Scenario
-from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.host import cgroups
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import Installation
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.host import cgroups
+from testkit.testcluster.progress import Progress
 
 
 def _event(name: str) -> Scenario:

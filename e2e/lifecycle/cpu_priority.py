@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from e2e.testcluster.host import cgroups
+from testkit.testcluster.host import cgroups
 
 GROUP = "storage"
 SHARES = 2 * 4 * 1024

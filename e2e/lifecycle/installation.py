@@ -9,11 +9,11 @@ from typing import Any
 from curve_operator.components import chunkserver, etcd, fs_worker, mds, metaserver, snapshotclone
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
-from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.progress import Progress
-from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
+from testkit.installation.install import FILES_CLASS, NAMESPACE, Installation, disks
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.progress import Progress
+from testkit.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 
 SMALL_DISK = 4 * GiB
 REQUIRED_DISK_SPACE = 7 * SMALL_DISK

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from e2e.lifecycle import write_log
 from e2e.lifecycle.installation import LifecycleInstallation
 from e2e.lifecycle.scenarios import Scenario
-from e2e.testcluster.progress import Progress
+from testkit.testcluster.progress import Progress
 
 
 @dataclass(frozen=True)

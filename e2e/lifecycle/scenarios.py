@@ -17,11 +17,11 @@ from typing import Any
 from e2e.lifecycle import certificates, settings
 from e2e.lifecycle.installation import BUCKET, IN_S3, SMALL_DISK, LifecycleInstallation
 from e2e.smoke import faults
-from e2e.smoke.install import CLUSTER, NAMESPACE, disks, split_image_reference
-from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.command import run
-from e2e.testcluster.images import catalog
-from e2e.testcluster.s3_server import S3_ENDPOINT
+from testkit.installation.install import CLUSTER, NAMESPACE, disks, split_image_reference
+from testkit.installation.workload import DEFAULT, Workload, claim, pod
+from testkit.testcluster.command import run
+from testkit.testcluster.images import catalog
+from testkit.testcluster.s3_server import S3_ENDPOINT
 
 NODES = 3
 _IN_BUCKET = {"s3": {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}}

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from e2e.lifecycle import write_log
-from e2e.smoke.install import STORAGE_CLASS, XFS_CLASS
-from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import STORAGE_CLASS, XFS_CLASS
+from testkit.installation.workload import DEFAULT, Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
 
 VOLUMES = {"year-a": STORAGE_CLASS, "year-b": XFS_CLASS}
 LABELS = {"app": "year"}

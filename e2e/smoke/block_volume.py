@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from e2e.smoke.workload import Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.progress import Progress
+from testkit.installation.workload import Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.progress import Progress
 
 CLAIM = "curve-demo"
 WRITE = (

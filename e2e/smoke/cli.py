@@ -9,11 +9,11 @@ import sys
 from curve_storage.errors import CurveError
 from curve_storage.units import GiB
 from e2e.smoke import block_volume, diagnosis, shared_volume
-from e2e.smoke.install import NAMESPACE, Installation
-from e2e.testcluster import tools
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import wheel
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import NAMESPACE, Installation
+from testkit.testcluster import tools
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import wheel
+from testkit.testcluster.progress import Progress
 
 DEFAULT_DISK_GIB = 2
 CHUNKSERVERS = 4

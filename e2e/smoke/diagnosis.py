@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from curve_storage.errors import CurveError
-from e2e.testcluster import pods
-from e2e.testcluster.cluster import KubeCluster
+from testkit.testcluster import pods
+from testkit.testcluster.cluster import KubeCluster
 
 
 def describe_resource(resource: Mapping[str, Any]) -> str:

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.units import MiB
-from e2e.smoke.install import NAMESPACE
-from e2e.smoke.workload import Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import NAMESPACE
+from testkit.installation.workload import Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
 
 SIZE = 48 * MiB
 FIO = (

@@ -6,10 +6,10 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from e2e.smoke.install import FILES_CLASS
-from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import FILES_CLASS
+from testkit.installation.workload import DEFAULT, Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.progress import Progress
 
 NAME = "curve-shared"
 WRITE = (

@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from e2e.databases.servers import Postgres
-from e2e.smoke.install import REQUIRED_DISK_SPACE, Installation
-from e2e.smoke.workload import Workload
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import catalog, gobuild, oci
-from e2e.testcluster.paths import REPOSITORY
-from e2e.testcluster.progress import Progress
 from e2e.tests.local_pool import LocalPool
+from testkit.installation.install import REQUIRED_DISK_SPACE, Installation
+from testkit.installation.workload import Workload
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import catalog, gobuild, oci
+from testkit.testcluster.paths import REPOSITORY
+from testkit.testcluster.progress import Progress
 
 
 @pytest.fixture(scope="session")

@@ -9,8 +9,8 @@ from typing import Any
 
 from curve_storage.model.pool_names import is_local_pool
 from e2e.smoke import faults
-from e2e.smoke.install import HEALTHY_TIMEOUT, NAMESPACE, Installation
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import HEALTHY_TIMEOUT, NAMESPACE, Installation
+from testkit.testcluster.cluster import KubeCluster
 
 POOL = "local"
 LOCAL_CLASS = "curve-local"

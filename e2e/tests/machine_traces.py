@@ -9,9 +9,9 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from curve_storage.system import mountinfo
-from e2e.testcluster.command import run
-from e2e.testcluster.host import cgroups, network
-from e2e.testcluster.host import loop_devices as loops
+from testkit.testcluster.command import run
+from testkit.testcluster.host import cgroups, network
+from testkit.testcluster.host import loop_devices as loops
 
 SYSCTLS = (
     "vm/overcommit_memory",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import Argument
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import Argument
 
 
 class Namespace(KubeCluster):

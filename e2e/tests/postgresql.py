@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from e2e.smoke.workload import pod
-from e2e.testcluster.images.dockerfile import POSTGRES
+from testkit.installation.workload import pod
+from testkit.testcluster.images.dockerfile import POSTGRES
 
 ACKNOWLEDGED = "/tmp/acknowledged"
 """A file outside the volumes that gains a line after each commit to the table `ledger`."""

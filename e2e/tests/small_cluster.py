@@ -9,10 +9,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.images import catalog
+from testkit.installation.install import NAMESPACE as OPERATOR_NAMESPACE
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.images import catalog
 
 NAMESPACE = "curve-check"
 """The namespace must exist, and the operator must watch it: `Installation.install_operator(NAMESPACE)`."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from e2e.smoke.install import NAMESPACE, RELEASE, Installation
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import NAMESPACE, RELEASE, Installation
+from testkit.testcluster.cluster import KubeCluster
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.slow]
 

@@ -9,10 +9,10 @@ import pytest
 
 from e2e.databases.load import Load
 from e2e.databases.servers import Postgres
-from e2e.smoke.workload import Workload
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.paths import REPOSITORY
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.workload import Workload
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600)]
 

@@ -14,12 +14,12 @@ from contextlib import contextmanager
 import pytest
 
 from e2e.smoke.faults import container_processes, kill_main
-from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
-from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.progress import Progress
 from e2e.tests.small_cluster import NAMESPACE, SmallCluster, active_operator
+from testkit.installation.install import NAMESPACE as OPERATOR_NAMESPACE
+from testkit.installation.install import Installation
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.progress import Progress
 
 pytestmark = [
     pytest.mark.box,

@@ -17,9 +17,9 @@ import pytest
 
 from curve_storage.diagnosis.bundle import read_bundle
 from curve_storage.diagnosis.model import NO_BACKUP_STORE
-from e2e.smoke.install import NAMESPACE, Installation
-from e2e.smoke.workload import DEFAULT, Workload, claim
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import NAMESPACE, Installation
+from testkit.installation.workload import DEFAULT, Workload, claim
+from testkit.testcluster.cluster import KubeCluster
 
 pytestmark = [
     pytest.mark.box,

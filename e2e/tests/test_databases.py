@@ -23,11 +23,11 @@ from curve_storage.units import MiB
 from e2e.databases.load import Load
 from e2e.databases.servers import Database, MySql, Patroni
 from e2e.smoke.faults import container_processes
-from e2e.smoke.install import XFS_CLASS, Installation
-from e2e.smoke.workload import DEFAULT, Workload, volume_snapshot
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.paths import REPOSITORY
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import XFS_CLASS, Installation
+from testkit.installation.workload import DEFAULT, Workload, volume_snapshot
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200)]
 

@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 
-from e2e.testcluster import packages
-from e2e.testcluster.command import stream
-from e2e.testcluster.paths import REPOSITORY
-from e2e.testcluster.progress import Progress
 from e2e.vm.check_storage import STEPS
+from testkit.testcluster import packages
+from testkit.testcluster.command import stream
+from testkit.testcluster.paths import REPOSITORY
+from testkit.testcluster.progress import Progress
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(3300)]
 

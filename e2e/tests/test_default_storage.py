@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from curve_storage.system import headroom
-from e2e.smoke.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS, Installation
-from e2e.smoke.workload import Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS, Installation
+from testkit.installation.workload import Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.progress import Progress
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1800), pytest.mark.slow]
 

@@ -8,11 +8,11 @@ import shlex
 import pytest
 
 from curve_csi.block import mkfs
-from e2e.testcluster import packages
-from e2e.testcluster.host.state import image_cache_lock
-from e2e.testcluster.images import dockerfile
-from e2e.testcluster.paths import REPOSITORY, ClusterPaths
-from e2e.testcluster.progress import Progress
+from testkit.testcluster import packages
+from testkit.testcluster.host.state import image_cache_lock
+from testkit.testcluster.images import dockerfile
+from testkit.testcluster.paths import REPOSITORY, ClusterPaths
+from testkit.testcluster.progress import Progress
 
 # What Linux 5.14 can mount for writing. If a newer mkfs enables another feature, turn it off in `curve_csi.block.mkfs`.
 EXT4_FEATURES = {

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from curve_storage.crypto.keyring import SECRET_KEY
-from e2e.smoke.install import CLUSTER, HEALTHY_TIMEOUT, NAMESPACE, Installation, storage_class
-from e2e.smoke.workload import Workload
-from e2e.testcluster.cluster import KubeCluster
 from e2e.tests import test_databases as databases
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import CLUSTER, HEALTHY_TIMEOUT, NAMESPACE, Installation, storage_class
+from testkit.installation.workload import Workload
+from testkit.testcluster.cluster import KubeCluster
 
 # The limit includes the start of the test cluster and the builds of its images, if this file runs alone.
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(5400)]

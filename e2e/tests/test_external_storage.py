@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from e2e.external import suite
-from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import KubeCluster
+from testkit.installation.install import Installation
+from testkit.testcluster.cluster import KubeCluster
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3500)]
 

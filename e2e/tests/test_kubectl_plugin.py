@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from e2e.smoke.install import NAMESPACE, Installation
-from e2e.smoke.workload import Workload, claim, late_binding_class, pod
-from e2e.testcluster.cluster import KubeCluster
-from tests.support.guides import Guides
-from tests.support.kubectl_plugin import Plugin, read_archive
+from testkit.docs.guides import Guides
+from testkit.installation.install import NAMESPACE, Installation
+from testkit.installation.kubectl_plugin import Plugin, read_archive
+from testkit.installation.workload import Workload, claim, late_binding_class, pod
+from testkit.testcluster.cluster import KubeCluster
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.slow]
 CLASS = "plugin-test"

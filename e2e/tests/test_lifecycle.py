@@ -12,9 +12,9 @@ import pytest
 from e2e.lifecycle import run
 from e2e.lifecycle.installation import LifecycleInstallation
 from e2e.lifecycle.scenarios import SCENARIOS, Scenario, upgrade_driver
-from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import Installation
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.progress import Progress
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.slow]
 BY_NAME = {

@@ -17,12 +17,12 @@ import pytest
 
 from e2e.databases.load import Load
 from e2e.smoke import faults
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.paths import REPOSITORY
 from e2e.tests.test_databases import REGISTRY, installed_mysql, installed_postgres
-from tests.support.certificates import Authority
-from tests.support.guides import Guides
+from testkit.certificates import Authority
+from testkit.docs.guides import Guides
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.paths import REPOSITORY
 
 # The limit includes the start of the test cluster and the builds of its images, if this file runs alone.
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.usefixtures("local_pool")]

@@ -20,14 +20,14 @@ from curve_storage.units import CHUNK_SIZE, MiB
 from curve_storage.wire.messages import split_group
 from e2e.databases.servers import Postgres
 from e2e.smoke import faults
-from e2e.smoke.install import HEALTHY_TIMEOUT, NAMESPACE, XFS_CLASS, Installation
-from e2e.smoke.workload import Workload, claim, pod, volume_snapshot
-from e2e.testcluster import pods
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import catalog
-from e2e.testcluster.paths import REPOSITORY
 from e2e.tests.local_pool import LOCAL_CLASS, POOL, LocalPool
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import HEALTHY_TIMEOUT, NAMESPACE, XFS_CLASS, Installation
+from testkit.installation.workload import Workload, claim, pod, volume_snapshot
+from testkit.testcluster import pods
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import catalog
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.usefixtures("local_pool")]
 DATA = "/var/lib/postgresql/data"

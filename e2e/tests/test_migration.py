@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from curve_operator.names import MIGRATION_KEY
-from e2e.smoke.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
-from e2e.smoke.workload import claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import catalog
-from e2e.testcluster.paths import REPOSITORY
 from e2e.tests.namespaces import Namespace
-from tests.support.guides import Guides
-from tests.support.kubectl_plugin import Plugin
+from testkit.docs.guides import Guides
+from testkit.installation.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
+from testkit.installation.kubectl_plugin import Plugin
+from testkit.installation.workload import claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import catalog
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(1800)]
 

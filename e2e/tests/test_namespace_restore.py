@@ -11,13 +11,13 @@ import pytest
 from curve_operator import names
 from e2e.databases.load import Load
 from e2e.databases.servers import MySql, Patroni
-from e2e.smoke.install import FILES_CLASS, Installation
-from e2e.smoke.workload import claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.paths import REPOSITORY
 from e2e.tests.namespaces import Namespace
 from e2e.tests.test_snapshots import await_backup_service, configure_backups
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import FILES_CLASS, Installation
+from testkit.installation.workload import claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3000)]
 

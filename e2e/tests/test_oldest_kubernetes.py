@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from e2e.testcluster.command import run
-from e2e.testcluster.images import conda
-from e2e.testcluster.paths import REPOSITORY
+from testkit.testcluster.command import run
+from testkit.testcluster.images import conda
+from testkit.testcluster.paths import REPOSITORY
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(2400)]
 

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from e2e.smoke.faults import container_processes
-from e2e.smoke.install import Installation
-from e2e.smoke.workload import DEFAULT, Workload
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.images import catalog, dockerfile
-from tests.support.guides import Guides
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
+from testkit.docs.guides import Guides
+from testkit.installation.install import Installation
+from testkit.installation.workload import DEFAULT, Workload
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.images import catalog, dockerfile
 
 PODS = {f"shared-pg-{number}" for number in range(3)}
 COMMITS = 50

@@ -9,11 +9,11 @@ import pytest
 
 from e2e.smoke import shared_volume
 from e2e.smoke.faults import pod_name, pods
-from e2e.smoke.install import FILES_CLASS, FILESYSTEM, NAMESPACE, Installation
-from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import FILES_CLASS, FILESYSTEM, NAMESPACE, Installation
+from testkit.installation.workload import DEFAULT, Workload, claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.progress import Progress
 
 pytestmark = [
     pytest.mark.box,

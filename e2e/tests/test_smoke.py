@@ -12,11 +12,11 @@ import pytest
 
 from e2e.smoke import block_volume
 from e2e.smoke.faults import VerifiedLoad, container_processes, data_processes, kill_main, pod_name, pods
-from e2e.smoke.install import NAMESPACE, XFS_CLASS, Installation
-from e2e.smoke.workload import Workload, claim, late_binding_class, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.progress import Progress
+from testkit.installation.install import NAMESPACE, XFS_CLASS, Installation
+from testkit.installation.workload import Workload, claim, late_binding_class, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.progress import Progress
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(900)]
 LOAD_SECONDS = 25

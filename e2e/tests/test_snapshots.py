@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.smoke.install import CLUSTER, FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
-from e2e.smoke.workload import Workload, claim, pod, volume_snapshot
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import dockerfile
-from e2e.testcluster.progress import Progress
-from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 from e2e.tests import postgresql
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import CLUSTER, FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
+from testkit.installation.workload import Workload, claim, pod, volume_snapshot
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.images import dockerfile
+from testkit.testcluster.progress import Progress
+from testkit.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "2"))
 BACKUP_PATH = uuid.uuid4().hex

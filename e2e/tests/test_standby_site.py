@@ -19,16 +19,16 @@ import pytest
 import yaml
 
 from curve_storage.telemetry.claims import NOT_PRIMARY
-from e2e.smoke.install import CHART, CLUSTER, NAMESPACE, RELEASE, STORAGE_CLASS, Installation
-from e2e.smoke.workload import claim, stateful_set
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.paths import REPOSITORY
-from e2e.testcluster.s3_server import S3_KEYS
 from e2e.tests.namespaces import Namespace
 from e2e.tests.test_snapshots import await_backup_service, configure_backups
-from tests.support.chart_objects import merged
-from tests.support.guides import Guides
-from tests.support.kubectl_plugin import Plugin
+from testkit.docs.guides import Guides
+from testkit.installation.helm_values import merged
+from testkit.installation.install import CHART, CLUSTER, NAMESPACE, RELEASE, STORAGE_CLASS, Installation
+from testkit.installation.kubectl_plugin import Plugin
+from testkit.installation.workload import claim, stateful_set
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.paths import REPOSITORY
+from testkit.testcluster.s3_server import S3_KEYS
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3400)]
 

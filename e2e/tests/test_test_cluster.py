@@ -18,12 +18,12 @@ from typing import Any
 
 import pytest
 
-from e2e.testcluster.command import CommandFailed, run
-from e2e.testcluster.host import loop_devices, network
-from e2e.testcluster.images import conda
-from e2e.testcluster.images.catalog import WORKLOAD
-from e2e.testcluster.paths import REPOSITORY, cache_from_environment
 from e2e.tests.machine_traces import Traces, snapshot_host
+from testkit.testcluster.command import CommandFailed, run
+from testkit.testcluster.host import loop_devices, network
+from testkit.testcluster.images import conda
+from testkit.testcluster.images.catalog import WORKLOAD
+from testkit.testcluster.paths import REPOSITORY, cache_from_environment
 
 NAME = "curve-box-check"
 DATA = cache_from_environment() / "box-check"

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from curve_storage.telemetry.claims import NAMESPACE_LABEL
-from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation
-from e2e.smoke.workload import claim, pod
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import run
-from e2e.testcluster.images import catalog, gobuild
-from e2e.testcluster.progress import Progress
-from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 from e2e.tests.namespaces import Namespace
 from e2e.tests.test_snapshots import await_backup_service, configure_backups
-from tests.support.guides import Guides
+from testkit.docs.guides import Guides
+from testkit.installation.install import FILES_CLASS, NAMESPACE, Installation
+from testkit.installation.workload import claim, pod
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import run
+from testkit.testcluster.images import catalog, gobuild
+from testkit.testcluster.progress import Progress
+from testkit.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(5000)]
 

@@ -38,16 +38,3 @@ def objects(text: str) -> list[dict[str, Any]]:
 
 def rendered(chart: str | Path, namespace: str, values: Any = None, *flags: str) -> list[dict[str, Any]]:
     return objects(manifests(chart, namespace, values, *flags))
-
-
-def merged(defaults: Any, own: Any) -> Any:
-    """Merge values as Helm does: maps are merged, null removes a default, and anything else replaces it."""
-    if not (isinstance(defaults, dict) and isinstance(own, dict)):
-        return own
-    result = dict(defaults)
-    for key, value in own.items():
-        if value is None:
-            result.pop(key, None)
-        else:
-            result[key] = merged(defaults.get(key), value)
-    return result

@@ -14,7 +14,8 @@ from typing import Any
 import yaml
 
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from tests.support.chart_objects import CHART, PARTS, merged
+from testkit.installation.helm_values import merged
+from tests.support.chart_objects import CHART, PARTS
 from tests.support.cluster_edits import EDITS
 from tests.support.control_plane import program
 

@@ -22,7 +22,7 @@ from curve_operator import names
 from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of, ready_since
 from curve_storage.errors import NotFound
-from e2e.testcluster.kubernetes import control_plane, pki
+from testkit.testcluster.kubernetes import control_plane, pki
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout

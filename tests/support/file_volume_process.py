@@ -14,7 +14,7 @@ from pathlib import Path
 from curve_storage.block.attach.device import BlockDevice
 from curve_storage.volumehost.volume_process import VolumeProcess, main
 from curve_storage.volumehost.worker import shutdown
-from e2e.chaos.file_device import FileDevice
+from testkit.disks.file_device import FileDevice
 
 PROGRAM = "tests.support.file_volume_process"
 _DIRECTORY = "TEST_DEVICE_DIRECTORY"

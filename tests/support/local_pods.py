@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
-from bench.harness import postgresql
+from testkit.databases import postgresql
 from tests.support.control_plane import ControlPlane
 
 GATEWAY = "192.0.2.1"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from e2e.testcluster.paths import ClusterPaths
+from testkit.testcluster.paths import ClusterPaths
 from tests.integration.fs.cluster import KEYS, until
 
 

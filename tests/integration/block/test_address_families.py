@@ -27,7 +27,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.system.network import join_address
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
-from tests.support.certificates import Authority
+from testkit.certificates import Authority
 from tests.support.etcd_cluster import find_etcd
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.slow]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.block import rebuild
 from curve_storage.units import MiB
+from testkit.workloads import rebuild
 
 
 @pytest.mark.timeout(120)

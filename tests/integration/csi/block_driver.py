@@ -15,13 +15,13 @@ from typing import Any
 
 import grpc
 
-from bench.harness.cluster import issue_certificate
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_storage.crypto import keyring
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.units import GiB
+from testkit.playground.cluster import issue_certificate
 from tests.integration.volumehost.conftest import until
 
 MOUNTED = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}

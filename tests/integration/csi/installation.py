@@ -29,12 +29,12 @@ from curve_storage.fs.admin import lifecycle
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto.volumehost_pb2 import MountRequest
 from curve_storage.units import GiB
-from e2e.smoke.install import FILESYSTEM, NAMESPACE, STORAGE_CLASS, storage_class
-from e2e.smoke.workload import volume_snapshot
+from testkit.docs.guides import Guides
+from testkit.installation.install import FILESYSTEM, NAMESPACE, STORAGE_CLASS, storage_class
+from testkit.installation.workload import volume_snapshot
 from tests.integration.fs.cluster import FsPlayground
 from tests.support.chart_objects import CHART
 from tests.support.control_plane import ControlPlane, program
-from tests.support.guides import Guides
 from tests.support.waiting import WaitTimeout
 
 CONTROLLERS = [f"persistentvolume{name}-controller" for name in ("-binder", "-protection", "claim-protection")]

@@ -22,7 +22,7 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.fuse.session import FuseSession
 from curve_storage.units import MiB
-from e2e.chaos.file_device import FileDevice
+from testkit.disks.file_device import FileDevice
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300), pytest.mark.main_path]
 SIZE = 320 * MiB

@@ -7,8 +7,8 @@ import pytest
 from curve_csi.spec import topology
 from curve_kubectl import restore
 from curve_storage.model.pool_names import local_pool_name, short_node_name
-from e2e.smoke.install import NAMESPACE
-from e2e.smoke.workload import claim, volume_snapshot
+from testkit.installation.install import NAMESPACE
+from testkit.installation.workload import claim, volume_snapshot
 from tests.integration.csi.installation import LocalInstallation, installed
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]

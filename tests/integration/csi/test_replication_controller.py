@@ -14,8 +14,8 @@ from curve_storage.client.backups import BackupClient
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.units import GiB
-from e2e.smoke.install import NAMESPACE, STORAGE_CLASS
-from e2e.smoke.workload import claim
+from testkit.installation.install import NAMESPACE, STORAGE_CLASS
+from testkit.installation.workload import claim
 from tests.integration.csi.installation import LocalInstallation, installed
 from tests.integration.csi.test_standby_site import add, confirm_deletion, status
 from tests.support.chart_objects import CHART

@@ -18,12 +18,13 @@ from curve_kube.replication import ClaimStatus, Drill, Request, SiteStatus
 from curve_kubectl import replication
 from curve_kubectl.client import Kubectl
 from curve_storage.errors import FailedPrecondition
-from e2e.smoke.install import NAMESPACE, STORAGE_CLASS
-from e2e.smoke.workload import claim
+from testkit.installation.helm_values import merged
+from testkit.installation.install import NAMESPACE, STORAGE_CLASS
+from testkit.installation.workload import claim
 from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.csi.test_standby_site import spare
 from tests.integration.operator.test_release_lifecycle import until
-from tests.support.chart_objects import CHART, merged, rendered
+from tests.support.chart_objects import CHART, rendered
 from tests.support.control_plane import ControlPlane, program
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(600)]

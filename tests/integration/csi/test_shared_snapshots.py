@@ -13,8 +13,8 @@ from curve_kubectl import restore
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.snapshots import catalog
-from e2e.smoke.install import FILES_CLASS, FILESYSTEM
-from e2e.smoke.workload import claim, volume_snapshot
+from testkit.installation.install import FILES_CLASS, FILESYSTEM
+from testkit.installation.workload import claim, volume_snapshot
 from tests.integration.csi.installation import installed
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]

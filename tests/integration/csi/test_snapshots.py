@@ -25,11 +25,11 @@ from curve_operator.kube.client import connect
 from curve_storage.errors import AlreadyExists, CurveError, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB
-from e2e.smoke.workload import claim, late_binding_class, volume_snapshot
+from testkit.docs.documents import ROOT, blocks
+from testkit.installation.workload import claim, late_binding_class, volume_snapshot
 from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
 from tests.support.control_plane import program
 from tests.support.ports import free_ports
-from tests.unit.docs.documents import ROOT, blocks
 
 pytestmark = [
     pytest.mark.etcd,

@@ -17,12 +17,12 @@ from curve_storage.client.backups import BackupClient
 from curve_storage.proto import backups_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.units import GiB
-from e2e.smoke.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS
-from e2e.smoke.workload import claim, stateful_set, volume_snapshot
+from testkit.docs.documents import ROOT
+from testkit.installation.install import FILES_CLASS, NAMESPACE, STORAGE_CLASS
+from testkit.installation.kubectl_plugin import Plugin
+from testkit.installation.workload import claim, stateful_set, volume_snapshot
 from tests.integration.csi.installation import NODE, LocalInstallation, installed
 from tests.support.control_plane import program
-from tests.support.kubectl_plugin import Plugin
-from tests.unit.docs.documents import ROOT
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
 

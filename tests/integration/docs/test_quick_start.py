@@ -18,7 +18,7 @@ import pytest
 from curve_storage.playground import Playground, cleanup
 from curve_storage.playground.layout import find_etcd
 from curve_storage.playground.processes import is_alive
-from tests.unit.docs.documents import section_blocks
+from testkit.docs.documents import section_blocks
 
 pytestmark = [
     pytest.mark.etcd,

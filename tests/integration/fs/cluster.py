@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from bench.harness.fs_cluster import on_cluster, read_metric
 from curve_storage.cli.connect import call_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions
@@ -22,6 +21,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import identity, kill
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import volumehost_pb2 as pb
+from testkit.playground.fs_cluster import on_cluster, read_metric
 from tests.support.waiting import WaitTimeout
 
 UP_TIMEOUT = 120.0

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import cold_mount, volume_store
 from curve_storage.crypto import keyring
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
+from testkit.playground.fs_cluster import cold_mount, volume_store
 from tests.integration.fs.cluster import UP_TIMEOUT, FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.integration.fs.test_maintenance import follow

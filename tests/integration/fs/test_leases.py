@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]

@@ -18,9 +18,9 @@ from curve_storage.fs.admin import quotas, space
 from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import KiB, MiB
+from testkit.docs.documents import curve_arguments
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.space import claim
-from tests.unit.docs.documents import curve_arguments
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
 

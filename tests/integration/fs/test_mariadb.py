@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import volume_store
-from bench.harness.mariadb import MariaDb
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import eviction, lifecycle, paths
 from curve_storage.fuse.mount import unmount
 from curve_storage.units import GiB
+from testkit.databases.mariadb import MariaDb
+from testkit.playground.fs_cluster import volume_store
 from tests.integration.fs.cluster import KEYS, FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_disk_cache import folder_of
 from tests.integration.fs.test_reboot import lose_mount

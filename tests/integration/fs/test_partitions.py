@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.admin import fsck, partitions, quotas
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
+from testkit.docs.documents import curve_arguments
+from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_metadata_restore import lose_etcd, reasons
-from tests.unit.docs.documents import curve_arguments
 
 pytestmark = [
     pytest.mark.etcd,

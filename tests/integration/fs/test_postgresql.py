@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.postgresql import AS_POSTGRES, program
+from testkit.databases.postgresql import AS_POSTGRES, program
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 

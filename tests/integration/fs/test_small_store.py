@@ -1,13 +1,13 @@
-"""Test a claim that keeps rewriting a file in a small volume-backed store. See `bench.fs.neighbour`."""
+"""Test a claim that keeps rewriting a file in a small volume-backed store. See `testkit.workloads.neighbour`."""
 
 from __future__ import annotations
 
 import pytest
 
-from bench.fs import neighbour
-from bench.harness.fs_cluster import cold_mount, volume_store
 from curve_storage.fs.admin import lifecycle, space
 from curve_storage.units import MiB
+from testkit.playground.fs_cluster import cold_mount, volume_store
+from testkit.workloads import neighbour
 from tests.integration.fs.cluster import FsPlayground, until
 
 pytestmark = [

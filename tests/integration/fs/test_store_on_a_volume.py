@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from bench.harness.fs_cluster import read_metric
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import NotFound, NotLeader, Unavailable
@@ -29,6 +28,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
+from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.integration.fs.test_disk_cache import folder_of

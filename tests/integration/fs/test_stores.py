@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import cold_mount, volume_store
 from curve_storage.fs.admin import lifecycle
 from curve_storage.units import GiB, KiB, MiB
+from testkit.playground.fs_cluster import cold_mount, volume_store
 from tests.integration.fs.cluster import KEYS, FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.integration.fs.test_maintenance import follow

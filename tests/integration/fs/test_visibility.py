@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
+from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
 
 pytestmark = pytest.mark.main_path

@@ -14,16 +14,16 @@ from pathlib import Path
 import pytest
 import yaml
 
-from bench.harness.fs_cluster import read_metric
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.fs.admin import warmup
 from curve_storage.fs.protocol.warmup import encode_request
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import KiB, MiB
+from testkit.docs.documents import ROOT, curve_arguments
+from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_posix import NOBODY
 from tests.integration.fs.test_reboot import without_its_store
-from tests.unit.docs.documents import ROOT, curve_arguments
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
 

@@ -26,7 +26,7 @@ from curve_storage.fuse.ops import Attributes, Buffer, CacheTimeouts, Filesystem
 from curve_storage.fuse.request import Request
 from curve_storage.fuse.session import FuseSession
 from curve_storage.system import mountinfo
-from e2e.chaos.file_device import FileDevice
+from testkit.disks.file_device import FileDevice
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 MiB = 1 << 20

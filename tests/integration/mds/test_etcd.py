@@ -22,7 +22,7 @@ from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
-from tests.support.certificates import Authority
+from testkit.certificates import Authority
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.memory_store import MemoryStore
 from tests.support.waiting import WaitTimeout

@@ -7,8 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from e2e.chaos.environment import CHUNKSERVERS
-from tests.integration.observability.site import Site
+from tests.integration.observability.site import CHUNKSERVERS, Site
 
 
 def _data_ports(site: Site) -> list[str]:

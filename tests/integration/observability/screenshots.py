@@ -19,12 +19,12 @@ from playwright.async_api import Page
 from curve_storage.dashboard.server import create_app
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
+from testkit.docs.documents import ROOT
 from tests.integration.fs.cluster import FsPlayground
 from tests.integration.observability.browser import each_theme, page_addresses, running_dashboard, signed_in
 from tests.integration.observability.site import file_load, repeated
 from tests.support.dashboard import Environment
 from tests.support.protection import NOW, protected_cluster, troubled_cluster
-from tests.unit.docs.documents import ROOT
 
 OUTPUT = ROOT / "build" / "screenshots"
 VOLUMES = {"/shop/orders-db": 3, "/shop/search-index": 2, "/analytics/events": 4}

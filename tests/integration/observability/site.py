@@ -20,8 +20,7 @@ from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import claims
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
-from e2e.chaos.disks import Disk
-from e2e.chaos.environment import CHUNKSERVERS
+from testkit.disks.faulty_disk import Disk
 from tests.integration.fs.cluster import KEYS, LOG_SIZE, TIMEOUT, FsPlayground, MountedFilesystem, until
 from tests.integration.playground.conftest import UP_TIMEOUT, log_tails
 from tests.support.ports import free_ports
@@ -29,6 +28,7 @@ from tests.support.s3_server import s3_server
 
 DISK_SIZE = GiB
 """The size of each chunkserver. It is small, so that a test can fill it quickly."""
+CHUNKSERVERS = ("chunkserver1", "chunkserver2", "chunkserver3")
 LOADED_CHUNKS = 6
 CLAIM_LABELS = claims.labels_for("shop", "data", "pv-data")
 CLAIM_OPTIONS = [f"--label={key}={value}" for key, value in CLAIM_LABELS.items()]

@@ -22,10 +22,10 @@ from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Explanation
 from curve_storage.errors import NotFound
 from curve_storage.units import KiB
+from testkit.docs import documents
 from tests.integration.fs.cluster import KEYS, until
 from tests.integration.observability import faults, network_faults
 from tests.integration.observability.site import LOADED_CHUNKS, Site, block_load, file_load, writing
-from tests.unit.docs import documents
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.timeout(400)]
 VOLUME = "/demo"

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from bench.harness.fs_cluster import read_metric, read_samples
 from curve_csi.block import controller as block
 from curve_csi.block.backend import BlockBackend
 from curve_csi.fs import controller as fs
@@ -22,11 +21,12 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.recovery.claim_labels import ClaimLabeler
 from curve_storage.client.cluster import Cluster
 from curve_storage.units import GiB, MiB
+from testkit.docs.documents import ROOT
+from testkit.playground.fs_cluster import read_metric, read_samples
 from tests.integration.fs.cluster import until
 from tests.integration.observability import faults
 from tests.integration.observability.site import Site, block_load
 from tests.unit.csi.test_claim_labels import DRIVERS, persistent_volume
-from tests.unit.docs.documents import ROOT
 
 pytestmark = [
     pytest.mark.etcd,

@@ -15,18 +15,18 @@ from urllib.request import urlopen
 
 import pytest
 
-from bench.harness.fs_cluster import volume_store
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.units import GiB
+from testkit.docs.documents import ROOT
+from testkit.playground.fs_cluster import volume_store
 from tests.integration.fs.cluster import until
 from tests.integration.observability import faults
 from tests.integration.observability.prometheus import CLUSTER, Prometheus, promtool, running_prometheus
 from tests.integration.observability.site import CLAIM_LABELS, CLAIM_OPTIONS, Site, block_load, file_load
 from tests.support.alert_rules import MONITORING, RULES
 from tests.support.ports import free_ports
-from tests.unit.docs.documents import ROOT
 
 pytestmark = [
     pytest.mark.etcd,

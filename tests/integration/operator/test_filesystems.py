@@ -40,11 +40,11 @@ from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.units import CHUNK_SIZE, GiB
+from testkit.docs.guides import Guides
 from tests.support.cluster_edits import FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.fake_kubelet import FakeKubelet
-from tests.support.guides import Guides
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 

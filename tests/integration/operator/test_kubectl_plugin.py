@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from curve_operator.api import crd, kinds
+from testkit.docs.documents import ROOT
+from testkit.installation.kubectl_plugin import Plugin, read_archive
 from tests.support.control_plane import ControlPlane, program
-from tests.support.kubectl_plugin import Plugin, read_archive
-from tests.unit.docs.documents import ROOT
 
 pytestmark = [
     pytest.mark.etcd,

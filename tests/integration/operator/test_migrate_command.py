@@ -22,11 +22,11 @@ from curve_kubectl.migrate.plan import Step
 from curve_kubectl.migrate.state import Request, name_of, phase_of, policy_of
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import AlreadyExists
+from testkit.installation.kubectl_plugin import Plugin
 from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.fs.cluster import until as wait_until
 from tests.integration.operator.test_kubectl_plugin import DRIVER, STORAGE, SYSTEM, driver_pod, item, set_status
 from tests.support.control_plane import ControlPlane, program
-from tests.support.kubectl_plugin import Plugin
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
 NUMBERS = count()

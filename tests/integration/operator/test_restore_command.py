@@ -9,7 +9,7 @@ import pytest
 
 from curve_kubectl import restore
 from curve_kubectl.client import Kubectl
-from e2e.smoke.workload import claim
+from testkit.installation.workload import claim
 from tests.support.chart_objects import rendered
 from tests.support.control_plane import ControlPlane, program
 from tests.unit.operator.test_restore_claims import backup

@@ -17,10 +17,10 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import kill
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.units import CHUNK_SIZE
+from testkit.docs.documents import curve_arguments
 from tests.integration.fs.cluster import KEYS
 from tests.integration.playground.backup_harness import Site, image, ref, until
 from tests.support.s3_server import s3_server
-from tests.unit.docs.documents import curve_arguments
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)

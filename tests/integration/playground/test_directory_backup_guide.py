@@ -20,9 +20,9 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import kill
 from curve_storage.snapshotclone.store.repository import PREFIX
 from curve_storage.units import KiB, MiB
+from testkit.docs.documents import curve_arguments
 from tests.integration.fs.cluster import KEYS, LOG_SIZE, until
 from tests.support.s3_server import s3_server
-from tests.unit.docs.documents import curve_arguments
 
 pytestmark = [
     pytest.mark.etcd,

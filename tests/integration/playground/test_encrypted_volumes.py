@@ -19,7 +19,6 @@ from urllib.request import urlopen
 
 import pytest
 
-from bench.harness.cluster import issue_certificate
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.block.node import NodeService
@@ -33,6 +32,7 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.units import GiB
+from testkit.playground.cluster import issue_certificate
 from tests.integration.playground.backup_harness import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]

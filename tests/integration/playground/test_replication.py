@@ -15,15 +15,15 @@ from urllib.request import urlopen
 
 import pytest
 
-from bench.harness import replicated_database as database
-from bench.harness.cluster import UP_TIMEOUT, BenchmarkCluster, workspace
-from bench.harness.database_jobs import postgres_server
-from bench.peers.sandbox import command
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import kill
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.bucket import PREFIX
 from curve_storage.units import GiB
+from testkit.databases import replicated_database as database
+from testkit.databases.postgresql import postgres_server
+from testkit.playground.cluster import UP_TIMEOUT, BenchmarkCluster, workspace
+from testkit.sandbox import command
 from tests.integration.playground.backup_harness import Site, image
 from tests.integration.playground.conftest import log_tails
 

@@ -14,7 +14,7 @@ import pytest
 
 from curve_storage.playground import Playground
 from curve_storage.units import MiB
-from tests.unit.docs.documents import section_blocks
+from testkit.docs.documents import section_blocks
 
 pytestmark = [
     pytest.mark.etcd,

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from testkit.certificates import Authority
 from tests.integration.volumehost.polling import wait, wait_for_data
-from tests.support.certificates import Authority
 from tests.support.chart_objects import CHARTS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.local_pods import LocalPod, private_network

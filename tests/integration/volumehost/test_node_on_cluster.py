@@ -18,7 +18,6 @@ from typing import Any
 import grpc
 import pytest
 
-from bench.block.fsync import KINDS, Log
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -27,6 +26,7 @@ from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.rpc.errors import from_status
 from curve_storage.units import GiB, MiB
+from testkit.workloads.synced_log import KINDS, Log
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.timeout(400)]

@@ -15,11 +15,11 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from bench.harness import postgresql
 from curve_storage.units import GiB
+from testkit.certificates import Authority
+from testkit.databases import postgresql
 from tests.integration.volumehost.conftest import Node
 from tests.integration.volumehost.polling import wait, wait_for_data
-from tests.support.certificates import Authority
 from tests.support.chart_objects import CHARTS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.local_pods import LocalPod, private_network

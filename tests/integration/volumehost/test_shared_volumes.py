@@ -36,11 +36,11 @@ from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import BLOCK_SIZE, GiB
+from testkit.docs.documents import ROOT, blocks
 from tests.integration.volumehost.conftest import Node, run, until
 from tests.support.chart_objects import manifests
 from tests.support.control_plane import ControlPlane
 from tests.support.ownership import SIZE, Contest
-from tests.unit.docs.documents import ROOT, blocks
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "30"))
 DRIVER = "block.csi.curve.io"

@@ -9,12 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.harness.cluster import PREFIX, remove_stale_runs, workspace
+from testkit.playground.cluster import PREFIX, remove_stale_runs, workspace
 
 _MAKER = """
 import sys, time
 from pathlib import Path
-from bench.harness.cluster import workspace
+from testkit.playground.cluster import workspace
 with workspace(Path(sys.argv[1]), lambda text: None) as directory:
     (directory / "data").write_text("x")
     print(directory, flush=True)

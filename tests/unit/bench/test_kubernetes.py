@@ -8,7 +8,7 @@ import time
 import pytest
 
 from bench.kubernetes import Figures, Watch, documents, is_bound, is_ready, labelled, table
-from e2e.smoke.workload import claim
+from testkit.installation.workload import claim
 
 
 def test_watch_documents_are_yielded_as_soon_as_complete() -> None:

@@ -6,8 +6,9 @@ import os
 
 import pytest
 
-from bench.harness import proc_stats, profilers
+from bench.harness import profilers
 from curve_storage.playground.processes import ProcessIdentity, identity
+from testkit.playground import proc_stats
 
 
 def test_perf_stat_output_is_parsed() -> None:

@@ -9,7 +9,7 @@ import pytest
 from bench import quick_start
 from bench.harness import output
 from bench.quick_start import Checkout, Target
-from e2e.testcluster.cluster import KubeCluster
+from testkit.testcluster.cluster import KubeCluster
 
 MAKEFILE = """\
 warm run clean:

@@ -11,10 +11,10 @@ from rich.console import Console
 
 from bench import side_by_side
 from bench.harness import two_mount_jobs
-from bench.harness.cluster import issue_certificate
 from bench.harness.steps import Meter, Step
 from curve_storage.playground.layout import PlaygroundLayout, choose_ports
 from curve_storage.playground.state import PlaygroundState
+from testkit.playground.cluster import issue_certificate
 
 
 def verdicts(step: Step, **rounds: list[dict[str, float]]) -> list[list[str]]:

@@ -30,7 +30,8 @@ from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.startup.config import parse
 from curve_storage.volumehost.config import VolumeHostConfig
-from tests.support.chart_objects import CHART, merged, objects, rendered
+from testkit.installation.helm_values import merged
+from tests.support.chart_objects import CHART, objects, rendered
 from tests.support.chart_values import DEFAULTS, cases, render_each, written
 from tests.support.operator_pods import cluster_objects
 

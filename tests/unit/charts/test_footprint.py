@@ -1,4 +1,4 @@
-"""Tests for the resource requests of the default installation, and for the table that compares them with usage."""
+"""Tests for the resource requests of the default installation."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from bench.scale.idle_installation import requests_of, table
 from curve_storage.units import GiB, MiB
+from testkit.installation.pod_requests import requests_of
 from tests.support.chart_objects import CHARTS, rendered
 from tests.support.operator_pods import NODES, pod_of, role_of, workloads
 
@@ -64,18 +64,3 @@ def test_volume_host_requests_memory_for_each_expected_volume(given: dict[str, A
     assert container["resources"] == {"requests": {"cpu": "100m", "memory": memory}}
     request = {"resourceFieldRef": {"resource": "requests.memory", "divisor": "1"}}
     assert {"name": "CURVE_MEMORY_REQUEST", "valueFrom": request} in container["env"]
-
-
-def test_table_shows_largest_pod_of_each_kind_and_totals() -> None:
-    def container(cpu: str, memory: str) -> dict[str, Any]:
-        return {"resources": {"requests": {"cpu": cpu, "memory": memory}}}
-
-    spec = {"containers": [container("1", "64Mi"), container("20m", "32Mi")], "initContainers": [container("0", "1Gi")]}
-    pods = [{"metadata": {"uid": uid, "labels": {"app.kubernetes.io/component": "mds"}}, "spec": spec} for uid in "ab"]
-    columns = table(pods, {"a": 40 * MiB, "b": 50 * MiB, "another": GiB}).columns
-    assert list(zip(*(column.cells for column in columns), strict=True)) == [
-        ("mds", "2", "1020m", "1024 MiB", "50 MiB"),
-        ("total", "2", "2040m", "2048 MiB", "90 MiB"),
-    ]
-    after_replacement = table(pods[:1], {"a": 40 * MiB, "b": 50 * MiB}, seen=pods).columns
-    assert list(after_replacement[-1].cells) == ["50 MiB", "40 MiB"]

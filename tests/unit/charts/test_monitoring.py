@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from scripts import grafana
+from testkit.docs.documents import ROOT
 from tests.support.alert_rules import MONITORING, RULES, sped_up
 from tests.support.chart_objects import rendered
-from tests.unit.docs.documents import ROOT
 
 RUNBOOKS = "docs/troubleshooting/runbooks.md"
 

@@ -11,8 +11,9 @@ import jsonschema
 import pytest
 import yaml
 
+from testkit.installation.helm_values import merged
 from tests.support import chart_objects
-from tests.support.chart_objects import CHART, CHARTS, PARTS, merged, objects, only
+from tests.support.chart_objects import CHART, CHARTS, PARTS, objects, only
 
 NO_SNAPSHOT_CONTROLLER = "csi.snapshots.controller.install=never"
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())

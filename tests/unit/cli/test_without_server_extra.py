@@ -12,7 +12,7 @@ from pathlib import Path
 
 from curve_kubectl import main as plugin
 from curve_storage.startup.programs import server_packages
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 SCRIPTS = PYPROJECT["project"]["scripts"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import tomllib
 
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 PACKAGE = ROOT / "storage_daemon" / "curve_storage" / "dashboard"
 

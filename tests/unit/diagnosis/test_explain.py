@@ -17,8 +17,8 @@ from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, Reason, ReplicaSet, Status, Volume
 from curve_storage.diagnosis.report import Link
 from curve_storage.errors import NotFound, Unavailable
+from testkit.docs.documents import ROOT
 from tests.unit.diagnosis.states import cluster
-from tests.unit.docs.documents import ROOT
 
 NOISY = {1: (10, 0.05), 2: (500, 0.05)}
 STALLED = 'curve_volume_condition{condition="stalled",volume="1"} 1\ncurve_volume_oldest_request_seconds{volume="1"} 20'

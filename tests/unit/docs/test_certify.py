@@ -8,7 +8,7 @@ from pathlib import Path
 from cryptography import x509
 
 from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, CallerRole, identify
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 
 def test_each_certificate_has_its_role_and_only_servers_may_serve(tmp_path: Path) -> None:

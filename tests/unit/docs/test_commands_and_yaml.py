@@ -18,9 +18,9 @@ from curve_kubectl import main as plugin
 from curve_kubectl import options as plugin_options
 from curve_storage.cli import main as cli
 from curve_storage.startup import config
-from tests.support.chart_objects import merged
-from tests.unit.docs import documents
-from tests.unit.docs.documents import PAGES, ROOT, Command
+from testkit.docs import documents
+from testkit.docs.documents import PAGES, ROOT, Command
+from testkit.installation.helm_values import merged
 
 GENERATOR = ROOT / "docs" / "generate.py"
 CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
@@ -181,7 +181,7 @@ def test_documented_python_module_arguments_parse(command: Command, monkeypatch:
         check_main(command.words[2], list(command.words[3:]), monkeypatch)
         return
     assert command.words[2] == "e2e.testcluster", "say here how to check another module"
-    from e2e.testcluster.cli import app
+    from e2e.testcluster import app
 
     program: Any = typer.main.get_command(app)
     arguments = list(command.words[3:])
@@ -205,7 +205,7 @@ def test_named_tests_exist(command: Command) -> None:
 def test_test_files_named_in_the_text_exist() -> None:
     for page in PAGES:
         for name in re.findall(
-            r"`((?:tests|e2e|bench|charts|docs|storage_daemon|operator|csi)/[\w/.-]+)`", page.read_text()
+            r"`((?:tests|testkit|e2e|bench|charts|docs|storage_daemon|operator|csi)/[\w/.-]+)`", page.read_text()
         ):
             assert (ROOT / name).exists(), f"{page.name}: {name}"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 SOURCES = [path.parent for path in ROOT.glob("*/curve_*/__init__.py")]
 WRITES = re.compile(

@@ -14,9 +14,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
-OWN_PACKAGES = ("curve_storage", "curve_operator", "curve_csi", "curve_kube", "curve_kubectl", "tests", "e2e", "bench")
+OWN_PACKAGES = (
+    "curve_storage",
+    "curve_operator",
+    "curve_csi",
+    "curve_kube",
+    "curve_kubectl",
+    "tests",
+    "testkit",
+    "e2e",
+    "bench",
+)
 
 # Scripts are matched instead of parsed, because many are f-string fragments or parts of a shell command.
 _IMPORT = re.compile(
@@ -51,7 +61,7 @@ def _is_importable(target: str) -> bool:
 def test_embedded_scripts_import_only_existing_modules_and_names() -> None:
     imports = {
         (str(path.relative_to(ROOT)), target)
-        for directory in ("tests", "e2e", "bench")
+        for directory in ("tests", "testkit", "e2e", "bench")
         for path in (ROOT / directory).rglob("*.py")
         if not path.samefile(__file__)
         for target in find_embedded_imports(path.read_text())

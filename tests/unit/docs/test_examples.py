@@ -17,8 +17,8 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_operator.api.kinds import ALL
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from tests.support.chart_objects import merged
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
+from testkit.installation.helm_values import merged
 from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema
 
 EXAMPLES = ROOT / "examples"

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.unit.docs.documents import GUIDES, ROOT, section_blocks
+from testkit.docs.documents import GUIDES, ROOT, section_blocks
 
 # The functions through which tests run a section. Each takes the name of a guide, followed by a heading.
 RUNNERS = ("follow", "section_blocks", "curve_arguments", "script")

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 
 def rows(text: str) -> list[tuple[str, str, str]]:

@@ -6,7 +6,7 @@ import yaml
 
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_storage.objectstore.s3_options import validate
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 
 @pytest.mark.parametrize(("name", "option"), [("private-ca", "ca_bundle"), ("workload-identity", "kms_key_id")])

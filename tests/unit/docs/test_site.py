@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.docs.documents import DOCS, ROOT, blocks
+from testkit.docs.documents import DOCS, ROOT, blocks
 
 
 def build_site(source: Path, output: Path) -> subprocess.CompletedProcess[str]:

@@ -22,7 +22,7 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.startup.config import load
 from curve_storage.volumehost.config import VolumeHostConfig
-from tests.unit.docs.documents import ROOT
+from testkit.docs.documents import ROOT
 
 DIRECTORY = ROOT / "examples" / "systemd"
 UNITS = sorted(DIRECTORY.glob("*.service"))

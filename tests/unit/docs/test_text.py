@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness import chart
-from tests.unit.docs.documents import DOCS, PAGES, ROOT, blocks, commands
+from testkit.docs.documents import DOCS, PAGES, ROOT, blocks, commands
 
 
 def anchors(page: Path) -> set[str]:
@@ -39,7 +38,7 @@ def test_every_page_is_reachable_from_the_readme() -> None:
 
 
 def test_pages_named_in_code_and_charts_exist() -> None:
-    directories = ("storage_daemon", "operator", "csi", "charts", "examples", "e2e", "bench")
+    directories = ("storage_daemon", "operator", "csi", "charts", "examples", "testkit", "e2e", "bench")
     suffixes = (".py", ".proto", ".yaml", ".tpl", ".txt", ".j2")
     files = [path for directory in directories for path in (ROOT / directory).rglob("*") if path.suffix in suffixes]
     named = [(path, page) for path in files for page in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text())]
@@ -51,12 +50,6 @@ def test_readme_starts_with_make_up_and_make_test() -> None:
     first = next(block for block in blocks(ROOT / "README.md") if block.language == "sh")
     assert [command.words for command in commands(first)] == [("make", "up"), ("make", "test")]
     assert "make test" in (ROOT / ".ci" / "run").read_text()
-
-
-def test_readme_performance_chart_is_current() -> None:
-    assert f"]({chart.CHART.relative_to(ROOT)})" in (ROOT / "README.md").read_text()
-    assert chart.CHART.read_text() == chart.render_latest(), "the chart is out of date: run `make docs`"
-    assert chart.FILE_CHART.read_text() == chart.render_file_systems(), "the chart is out of date: run `make docs`"
 
 
 def test_documented_metrics_exist() -> None:

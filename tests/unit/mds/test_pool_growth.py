@@ -9,7 +9,6 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from bench.scale.simulated_disks import Layout, SimulatedPool, nodes
 from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import META
@@ -18,6 +17,7 @@ from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.view.builder import PENDING, build_view
 from curve_storage.mds.view.reports import DiskState, ReplicaReport
 from curve_storage.units import GiB
+from testkit.mds.simulated_disks import Layout, SimulatedPool, nodes
 from tests.unit.mds.conftest import MiniCluster
 
 THREE = nodes(0, [100] * 3)

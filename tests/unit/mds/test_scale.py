@@ -8,9 +8,6 @@ import random
 import msgspec
 import pytest
 
-from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
-from bench.scale.many_chunkservers import measure
-from bench.scale.simulated_disks import SimulatedPool, nodes
 from curve_storage.mds import copyset_survey, health, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
@@ -21,6 +18,8 @@ from curve_storage.mds.view.builder import PENDING, LazyCopysetViews, build_view
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
+from testkit.mds.fake_cluster import CAPACITY, BigCluster, Size
+from testkit.mds.simulated_disks import SimulatedPool, nodes
 from tests.support.loop_steps import count_per_step
 
 Key = tuple[int, int]
@@ -320,14 +319,6 @@ async def test_chunk_count_per_chunkserver_stays_correct_when_replicas_move() ->
     for number in core.tables.chunkservers:
         chunks = sum(core.tables.chunks_in[key] for key in core.tables.copysets_of.get(number, ()))
         assert core.tables.chunks_on[number] == chunks
-
-
-async def test_scale_benchmark_produces_results() -> None:
-    """Timings are not checked, because they need an idle machine."""
-    rows: list[tuple[str, float, str]] = []
-    cluster = await measure(Size(6, 10, 30), rows.append)
-    assert len(rows) >= 12 and all(row[2] for row in rows)
-    assert cluster.term.context.operations.running, "a lost chunkserver's copysets are being replaced"
 
 
 async def test_unchanged_heartbeat_scans_no_copysets_and_gets_empty_reply() -> None:

@@ -14,9 +14,9 @@ import pytest
 import yaml
 
 from curve_storage.errors import FailedPrecondition, InvalidArgument
-from e2e.testcluster.command import run
-from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 from scripts import release
+from testkit.testcluster.command import run
+from testkit.testcluster.paths import REPOSITORY, ClusterPaths
 
 VERSION = release.read_version()
 HELM = ClusterPaths.default().bin / "helm"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from e2e.testcluster.paths import REPOSITORY
+from testkit.testcluster.paths import REPOSITORY
 from tests.support.control_plane import program
 
 FILES = sorted((REPOSITORY / ".github" / "workflows").iterdir())

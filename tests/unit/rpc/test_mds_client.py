@@ -33,7 +33,7 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import REQUEST_ID_KEY, create_server, listen
 from curve_storage.startup.config import EtcdConfig, TlsFiles
 from curve_storage.telemetry import logs, metrics
-from tests.support.certificates import Authority
+from testkit.certificates import Authority
 
 
 class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.RelayServicer):

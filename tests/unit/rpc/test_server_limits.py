@@ -13,10 +13,10 @@ from typing import Any
 import grpc
 import pytest
 
-from bench.connection_flood import client_hello, write_certificate
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.startup.config import TlsFiles
+from testkit.tls_handshake import client_hello, write_certificate
 from tests.support.idle_connections import idle_connections, is_closed
 
 LIMIT = 16

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from e2e import part_programs
+from tests.runner import part_programs
 from tests.runner.suite import ROOT
 from tests.runner.tiers import PARTS, TIERS, Stage
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from curve_storage.errors import Fenced
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
-from e2e.chaos.file_device import FileDevice
+from testkit.disks.file_device import FileDevice
 
 
 async def test_fenced_nbd_write_closes_connection_without_error_reply(tmp_path: Path) -> None:

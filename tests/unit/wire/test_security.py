@@ -21,7 +21,7 @@ from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import CLUSTER_SCOPE, VOLUME, Keyring, TokenClaims, TokenVerifier, scope, volume_scope
-from tests.support.certificates import Authority
+from testkit.certificates import Authority
 from tests.support.frames import encode
 from tests.support.idle_connections import idle_connections, is_closed
 

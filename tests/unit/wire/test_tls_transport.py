@@ -25,7 +25,7 @@ from curve_storage.wire.frame import HEADER, HEADER_SIZE
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server, ServerConnection
 from curve_storage.wire.tls import SERVER_NAME, build_context
-from tests.support.certificates import Authority
+from testkit.certificates import Authority
 from tests.support.frames import encode
 from tests.unit.wire.test_load import until
 

@@ -34,7 +34,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.entrypoint import EXIT_DISK
 from curve_storage.units import BLOCK_SIZE, MiB
 from curve_storage.wire.messages import ChunkMeta
-from e2e.chaos.disks import Disk
+from testkit.disks.faulty_disk import Disk
 
 GROUP = 7
 

@@ -17,7 +17,7 @@ from curve_storage.errors import Fenced, OutOfRange
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Attributes
 from curve_storage.fuse.request import Request
-from e2e.chaos.file_device import FileDevice
+from testkit.disks.file_device import FileDevice
 
 SIZE = 1 << 20
 ROOT = Request(fuse_request_id=2, resent=False, uid=0, gid=0, pid=1)

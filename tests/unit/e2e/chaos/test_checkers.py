@@ -18,13 +18,13 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import Corruption, InvalidArgument
 from curve_storage.units import BLOCK_SIZE
 from e2e.chaos.faults import Outcome
-from e2e.chaos.faulty_device import FaultyDevice, Mode
-from e2e.chaos.file_device import FileDevice
 from e2e.chaos.load_generators import DirectFile, FioJob, FioLoad, ShadowLoad, direct_access
 from e2e.chaos.plan import KINDS, Fault
 from e2e.chaos.run import Options, Result, passed, summary
 from e2e.chaos.shadow import Shadow, Span, content
 from e2e.chaos.stalls import StallTracker
+from testkit.disks.faulty_device import FaultyDevice, Mode
+from testkit.disks.file_device import FileDevice
 
 SALT = 3
 

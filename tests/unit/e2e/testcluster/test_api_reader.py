@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from e2e.testcluster.kubernetes.api_reader import path_for
+from testkit.testcluster.kubernetes.api_reader import path_for
 
 
 @pytest.mark.parametrize(

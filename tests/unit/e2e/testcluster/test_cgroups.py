@@ -8,8 +8,8 @@ import pytest
 
 from curve_storage.errors import FailedPrecondition
 from curve_storage.system import mountinfo
-from e2e.testcluster.host import cgroups, kernel_modules
-from e2e.testcluster.host.launch import enter_cgroup
+from testkit.testcluster.host import cgroups, kernel_modules
+from testkit.testcluster.host.launch import enter_cgroup
 
 ALL = "cpuset cpu io memory hugetlb pids"
 ENABLE_ALL = "+cpu +cpuset +hugetlb +io +memory +pids"

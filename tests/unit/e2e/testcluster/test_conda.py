@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from curve_storage.errors import FailedPrecondition, Unavailable
-from e2e.testcluster.images import conda
-from e2e.testcluster.images.conda import Package
-from e2e.testcluster.paths import ClusterPaths
-from e2e.testcluster.progress import Progress
+from testkit.testcluster.images import conda
+from testkit.testcluster.images.conda import Package
+from testkit.testcluster.paths import ClusterPaths
+from testkit.testcluster.progress import Progress
 
 
 @pytest.fixture

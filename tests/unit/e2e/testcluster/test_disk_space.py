@@ -10,11 +10,11 @@ import pytest
 
 from curve_storage.errors import FailedPrecondition, NoSpace
 from curve_storage.units import GiB
-from e2e.smoke.install import REQUIRED_DISK_SPACE
-from e2e.testcluster import preflight
-from e2e.testcluster.host import cgroups
-from e2e.testcluster.kubernetes.node import kubelet_configuration
-from e2e.testcluster.paths import ClusterPaths
+from testkit.installation.install import REQUIRED_DISK_SPACE
+from testkit.testcluster import preflight
+from testkit.testcluster.host import cgroups
+from testkit.testcluster.kubernetes.node import kubelet_configuration
+from testkit.testcluster.paths import ClusterPaths
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from curve_storage.errors import InvalidArgument, Unavailable
-from e2e.testcluster import tools
-from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.images import conda, gobuild
-from e2e.testcluster.images.gobuild import (
+from testkit.testcluster import tools
+from testkit.testcluster.command import CommandFailed
+from testkit.testcluster.images import conda, gobuild
+from testkit.testcluster.images.gobuild import (
     PROGRAMS,
     GoBuilder,
     Program,
@@ -21,8 +21,8 @@ from e2e.testcluster.images.gobuild import (
     module_versions,
     version_of,
 )
-from e2e.testcluster.paths import PROGRAM_SOURCES, ClusterPaths
-from e2e.testcluster.progress import Progress
+from testkit.testcluster.paths import PROGRAM_SOURCES, ClusterPaths
+from testkit.testcluster.progress import Progress
 
 GO = """#!/bin/sh
 echo "$@" >> "$CALLS"

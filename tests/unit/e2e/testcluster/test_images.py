@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.testcluster.images import catalog, dockerfile, oci
-from e2e.testcluster.images.dockerfile import MARIADB, POSTGRES, TARGETS, Target, content_key, pip_configuration
-from e2e.testcluster.images.wheel import source_files
-from e2e.testcluster.paths import REPOSITORY, ClusterPaths
+from testkit.testcluster.images import catalog, dockerfile, oci
+from testkit.testcluster.images.dockerfile import MARIADB, POSTGRES, TARGETS, Target, content_key, pip_configuration
+from testkit.testcluster.images.wheel import source_files
+from testkit.testcluster.paths import REPOSITORY, ClusterPaths
 
 
 @pytest.fixture

@@ -14,11 +14,11 @@ import pytest
 from curve_storage.clock import ManualClock
 from curve_storage.errors import DeadlineExceeded
 from e2e.smoke import diagnosis
-from e2e.testcluster import cluster, tools
-from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import failure
-from e2e.testcluster.paths import ClusterPaths
-from e2e.testcluster.progress import Progress, Step
+from testkit.testcluster import cluster, tools
+from testkit.testcluster.cluster import KubeCluster
+from testkit.testcluster.command import failure
+from testkit.testcluster.paths import ClusterPaths
+from testkit.testcluster.progress import Progress, Step
 
 
 class Terminal(io.StringIO):

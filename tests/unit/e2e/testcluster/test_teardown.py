@@ -10,11 +10,11 @@ import pytest
 
 from curve_storage.errors import ConfigError, DeadlineExceeded
 from curve_storage.system import mountinfo
-from e2e.testcluster import paths
-from e2e.testcluster.host import cgroups, loop_devices, network, state, teardown
-from e2e.testcluster.host.loop_devices import Loop, living_mounts, mounted_devices, select_orphaned
-from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, start_time
-from e2e.testcluster.paths import ClusterPaths
+from testkit.testcluster import paths
+from testkit.testcluster.host import cgroups, loop_devices, network, state, teardown
+from testkit.testcluster.host.loop_devices import Loop, living_mounts, mounted_devices, select_orphaned
+from testkit.testcluster.host.state import State, StateFile, boot_id, cluster_lock, start_time
+from testkit.testcluster.paths import ClusterPaths
 
 MOUNTS = mountinfo.parse("""\
 21 1 254:0 / / rw,relatime - ext4 /dev/vda rw

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from curve_operator.components import etcd
-from e2e.testcluster.images import conda, gobuild
-from e2e.testcluster.paths import REPOSITORY
+from testkit.testcluster.images import conda, gobuild
+from testkit.testcluster.paths import REPOSITORY
 
 
 def test_etcd_has_the_version_of_the_default_image() -> None:

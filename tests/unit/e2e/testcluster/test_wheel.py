@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from e2e.testcluster.images import wheel
-from e2e.testcluster.paths import ClusterPaths
+from testkit.testcluster.images import wheel
+from testkit.testcluster.paths import ClusterPaths
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from curve_storage.errors import Corruption, InvalidArgument, NoSpace, Unavailab
 from curve_storage.objectstore import s3
 from curve_storage.objectstore.s3 import S3Store
 from curve_storage.objectstore.transfers import TransferWindow
-from e2e.testcluster.kubernetes.pki import Authority
+from testkit.testcluster.kubernetes.pki import Authority
 
 
 class Server(ThreadingHTTPServer):

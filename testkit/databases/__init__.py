@@ -1,0 +1,1 @@
+"""Run PostgreSQL and MariaDB as local processes."""

@@ -1,0 +1,1 @@
+"""Run a real MDS in this process, with simulated chunkservers."""

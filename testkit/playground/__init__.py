@@ -1,0 +1,1 @@
+"""Run playground clusters, and inspect their processes, metrics and replicas."""

@@ -1,0 +1,227 @@
+"""Start a playground cluster for a benchmark, and clean up after benchmarks that were killed.
+
+Each run keeps its files in a `curve-bench-*` directory and holds a lock on it. An unlocked directory therefore belongs
+to a killed run. The next benchmark stops that run's playgrounds and marked processes before it starts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+from curve_operator.pki import authority
+from curve_storage.consensus.config import LogConfig
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.layout import PlaygroundLayout
+from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
+from curve_storage.rpc.caller_identity import ADMINISTRATOR
+from curve_storage.startup.config import TlsFiles
+from curve_storage.wire.tls import SERVER_NAME
+from testkit.playground import proc_stats
+
+PREFIX = "curve-bench-"
+_LOCK = "owner"
+UP_TIMEOUT = 180.0
+LOG_SIZE = LogConfig().max_size
+"""The size of a WAL in production, which is larger than the playground's default."""
+
+LogFunction = Callable[[str], None]
+
+
+def progress(prefix: str = "") -> LogFunction:
+    """Return a function that prints messages to stderr with the seconds elapsed since this call."""
+    started = time.monotonic()
+
+    def report(text: str) -> None:
+        print(f"{time.monotonic() - started:6.1f} s  {prefix}{text}", file=sys.stderr, flush=True)
+
+    return report
+
+
+def require(*programs: str) -> None:
+    """Exit with an error unless this process is root and all `programs` are installed."""
+    missing = [] if os.geteuid() == 0 else ["root"]
+    missing += [program for program in programs if shutil.which(program) is None]
+    if missing:
+        sys.exit(f"bench: needs {' and '.join(missing)}; `make tools` installs what Debian packages have")
+
+
+@contextmanager
+def workspace(parent: Path | None, report: LogFunction) -> Iterator[Path]:
+    """Yield a locked directory for one run below `parent` (default: the temporary directory), then delete it."""
+    root = parent if parent is not None else Path(tempfile.gettempdir())
+    remove_stale_runs(root, report)
+    directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=root))
+    with (directory / _LOCK).open("w") as owner:
+        fcntl.flock(owner, fcntl.LOCK_EX)
+        try:
+            yield directory
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def mark_of(directory: Path) -> str:
+    """Return the environment marker that identifies the helper processes of the run in `directory`."""
+    return directory.name
+
+
+def remove_stale_runs(root: Path, report: LogFunction) -> list[Path]:
+    """Remove the processes and directories that killed benchmarks left in `root`, and return those directories."""
+    gone = []
+    for directory in sorted(root.glob(f"{PREFIX}*")):
+        try:
+            owner = (directory / _LOCK).open("r+")
+        except OSError:
+            # This directory was not created by a benchmark.
+            continue
+        with owner:
+            try:
+                fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                # This benchmark is still running.
+                continue
+            report(f"removing what a killed benchmark has left in {directory}")
+            terminate(find_marked(mark_of(directory)))
+            for made in sorted(directory.glob("playground*")):
+                for problem in asyncio.run(Playground(made).down(delete=True)):
+                    report(f"warning: {problem}")
+            shutil.rmtree(directory, ignore_errors=True)
+            gone.append(directory)
+    return gone
+
+
+def passes(size: int, log_size: int = LOG_SIZE) -> int:
+    """Return how many times `size` bytes must be written until the chunkservers have created all WAL segments.
+
+    Until then the disk writes everything twice. That is a one-time cost, which the jobs should not measure.
+    """
+    return -(-log_size // size)
+
+
+def issue_certificate(directory: Path) -> TlsFiles:
+    """Create a CA as the operator does, and write one certificate for all daemons and clients to `directory`."""
+    now = datetime.now(UTC)
+    issuer = authority.new_authority("bench", now)
+    pair = authority.issue(issuer, "bench", [SERVER_NAME, ADMINISTRATOR.uri], now)
+    files = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
+    directory.mkdir(parents=True, exist_ok=True)
+    for path, content in ((files.ca, issuer.bundle()), (files.cert, pair.cert), (files.key, pair.key)):
+        path.write_bytes(content)
+    return files
+
+
+class BenchmarkCluster:
+    """A running playground cluster, as yielded by `benchmark_cluster`."""
+
+    def __init__(self, playground: Playground) -> None:
+        self.playground = playground
+
+    def curve(self, *arguments: str) -> str:
+        """Run the `curve` CLI and return its output, or raise RuntimeError with its error message."""
+        layout = self.playground.layout()
+        environment = {
+            **os.environ,
+            **self.playground.environment,
+            "CURVE_CLIENT_CONFIG": str(layout.client_file),
+            "CURVE_VOLUMEHOST": str(layout.host_socket),
+        }
+        done = subprocess.run(
+            [sys.executable, "-m", "curve_storage.cli.main", *arguments],
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=180,
+        )
+        if done.returncode:
+            raise RuntimeError(f"curve {' '.join(arguments)}: {done.stderr.strip()}")
+        return done.stdout.strip()
+
+    def attach(
+        self, target: str, gibibytes: int, path: str | None = None, *, encrypted: bool = False, pool: str = ""
+    ) -> str:
+        """Create and attach a volume, and return its loop device (target "fuse") or NBD socket (target "nbd")."""
+        path = path or f"/bench-{target}"
+        options = (["--encrypted"] if encrypted else []) + (["--pool", pool] if pool else [])
+        self.curve("volume", "create", path, "--size", f"{gibibytes}Gi", *options)
+        return self.curve("volume", "attach", path, *(("--nbd",) if target == "nbd" else ()))
+
+    def remove(self, target: str, path: str | None = None) -> None:
+        path = path or f"/bench-{target}"
+        self.curve("volume", "detach", path)
+        self.curve("volume", "delete", path, "--force")
+
+    def processes(self) -> dict[ProcessIdentity, str]:
+        """Return the name of each process. Data processes and their warm spares are all named "volume"."""
+        state = self.playground.layout().state
+        noted = {state.identity(name): name for name in state.processes}
+        return {known: noted.get(known, "volume") for known in self.playground.processes()}
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that the running processes have used."""
+        return sum(usage.cpu for usage in proc_stats.read(self.processes()).values())
+
+
+class _PlaygroundOfAnyCommit(Playground):
+    """A playground that can also run the daemons of commits in which `chunk_files` was still called `pool`."""
+
+    def start_missing(self, layout: PlaygroundLayout, leave: Collection[str] = ()) -> list[str]:
+        search_path = {**os.environ, **self.environment}.get("PYTHONPATH", "").split(os.pathsep)
+        models = (Path(each, "curve_storage/block/chunkserver/config.py") for each in search_path)
+        model = next(filter(Path.exists, models), None)
+        if model is not None and "chunk_files" not in model.read_text():
+            for config in self.directory.glob("config/chunkserver*.yaml"):
+                config.write_text(config.read_text().replace("chunk_files:", "pool:"))
+        return super().start_missing(layout, leave)
+
+
+@contextmanager
+def benchmark_cluster(
+    directory: Path,
+    report: LogFunction,
+    *,
+    disk_size: int,
+    volumehost: bool = True,
+    sparse: bool = False,
+    backup_store: str | None = None,
+    encryption_keys: Path | None = None,
+    metaservers: int = 0,
+    local_pools: tuple[str, ...] = (),
+    log_size: int = LOG_SIZE,
+    tls: bool = True,
+    environment: Mapping[str, str] | None = None,
+    suffix: str = "",
+) -> Iterator[BenchmarkCluster]:
+    """Run a healthy three-chunkserver cluster in `directory`/playground`suffix` for the duration of the block.
+
+    Like a cluster on Kubernetes, it uses tokens and, by default, mutual TLS. `environment` has additional variables
+    for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
+    """
+    playground = _PlaygroundOfAnyCommit(directory / f"playground{suffix}", report, environment)
+    options = PlaygroundOptions(
+        disk_size=disk_size,
+        log_size=log_size,
+        tls=issue_certificate(directory / f"tls{suffix}") if tls else None,
+        volumehost=volumehost,
+        sparse=sparse,
+        backup_store=backup_store,
+        encryption_keys=encryption_keys,
+        files=metaservers > 0,
+        metaservers=metaservers,
+        local_pools=local_pools,
+    )
+    try:
+        asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
+        yield BenchmarkCluster(playground)
+    finally:
+        for problem in asyncio.run(playground.down(delete=True)):
+            report(f"warning: {problem}")

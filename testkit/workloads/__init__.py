@@ -1,0 +1,1 @@
+"""Loads that a test runs briefly and a benchmark runs for longer."""
