@@ -5,6 +5,7 @@
 - `latencies`: histograms that are cheap enough to update for every I/O request.
 - `scraped`: metrics that are computed when they are scraped.
 - `loop_lag`: the lag of the event loop.
+- `loops`: the background loops that hang or fail.
 - `claims`: the labels that name the PVC of a series.
 - `http`: the endpoint that serves /metrics, /healthz and /readyz.
 """

@@ -21,6 +21,7 @@ from curve_storage.system.listener import Listener, open_streams
 from curve_storage.system.network import join_address
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.loop_lag import LoopLagMonitor
+from curve_storage.telemetry.loops import check_liveness
 from curve_storage.telemetry.scraped import ScrapeCollector
 
 _MAX_REQUEST_BYTES = 16 * 1024
@@ -46,7 +47,8 @@ class HttpEndpoint:
     """The HTTP server for a daemon's metrics and probes.
 
     The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
-    is sent with status 503. The lag of the event loop is measured for as long as the endpoint runs.
+    is sent with status 503. /healthz also reports the background loops that hang on the same event loop. The lag
+    of the event loop is measured for as long as the endpoint runs.
 
     `large` is a collector outside the registry that has too many series to render without serving other work.
     """
@@ -76,7 +78,7 @@ class HttpEndpoint:
         self._page_rendered_at = float("-inf")
         self._pages: dict[str, Page] = {
             "/metrics": self._metrics,
-            "/healthz": lambda: _probe(health),
+            "/healthz": lambda: _liveness(health),
             "/readyz": lambda: _probe(ready),
         }
 
@@ -155,6 +157,11 @@ class HttpEndpoint:
                 self._page = generate_latest(self._registry) + large
                 self._page_rendered_at = time.monotonic()
         return 200, _METRICS_TYPE, self._page
+
+
+async def _liveness(health: Probe) -> tuple[int, str, bytes]:
+    liveness = check_liveness(health())
+    return 200 if liveness.is_alive else 503, _TEXT_TYPE, liveness.text.encode()
 
 
 async def _probe(probe: Probe) -> tuple[int, str, bytes]:

@@ -25,6 +25,7 @@ from typing import Any
 import structlog
 from grpc import aio
 
+from curve_storage.aio.repeat import UNEXPECTED_FAILURE
 from curve_storage.block.chunkserver.copyset import external_payloads
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
@@ -170,6 +171,9 @@ def simulated(world: Any) -> Iterator[None]:
         process = RUNNING.process
         fields = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("event", "source"))
         world.note(process.name if process else "-", f"{event.get('source')}: {event['event']} {fields}", method)
+        if process is not None and event["event"] == UNEXPECTED_FAILURE:
+            # The product survives a bug in a background loop, but a simulation must not overlook it.
+            world.fail(f"{process.name}: {UNEXPECTED_FAILURE}: {fields}")
         raise structlog.DropEvent
 
     hooks = sys.get_asyncgen_hooks()
