@@ -31,7 +31,7 @@ from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 
 app = typer.Typer(
     help="Diagnose and manage Curve on Kubernetes. Any other command, such as `volume list`, runs as `curve` in the "
-    "CSI controller's pod. `kubectl curve -- --help` lists those.",
+    "CSI controller's pod. `kubectl curve -- --help-all` lists those.",
     epilog="\n\n".join(f"{', '.join(flags)}: {text}" for flags, text in options.OPTIONS.items()),
     no_args_is_help=True,
     add_completion=False,

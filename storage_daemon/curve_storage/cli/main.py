@@ -21,7 +21,7 @@ from typing import Annotated
 
 import typer
 
-from curve_storage.cli import exits
+from curve_storage.cli import exits, overview
 from curve_storage.cli.commands import (
     attach,
     backup,
@@ -54,6 +54,7 @@ from curve_storage.telemetry import logs
 
 app = typer.Typer(
     name="curve",
+    cls=overview.OverviewGroup,
     help="Manage Curve block volumes and shared file systems. `curve playground up` starts a local cluster.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -96,6 +97,12 @@ def _global_options(
         bool,
         typer.Option(
             "--version", callback=version.print_and_exit, is_eager=True, help="Print this program's version and exit."
+        ),
+    ] = False,
+    _help_all: Annotated[
+        bool,
+        typer.Option(
+            "--help-all", callback=overview.print_all_and_exit, is_eager=True, help="List all commands and exit."
         ),
     ] = False,
 ) -> None:
