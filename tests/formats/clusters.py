@@ -86,7 +86,7 @@ class PlainCluster(Sample):
     master_keys: Keyring | None = None
     covers = (
         "block.chunkserver.copyset.layer_commands", "block.chunkserver.disk.", "consensus.entry", "consensus.payloads",
-        "consensus.wal.", "encryption", "fs.client.data.staging", "fs.client.write_behind.", "fs.metadata.keys",
+        "consensus.wal.", "crypto.", "fs.client.data.staging", "fs.client.write_behind.", "fs.metadata.keys",
         "fs.metaserver.state_machine", "fs.objectserver.", "fs.protocol.dump_format", "fs.protocol.requests.",
         "mds.state.", "snapshotclone.", "system.atomic_file",
     )  # fmt: skip
