@@ -26,7 +26,8 @@ from curve_csi.server.identity import IdentityService
 from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
 from curve_csi.spec import topology
-from curve_kube import client, credentials
+from curve_kube import credentials
+from curve_kube import rest as client
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError

@@ -1,5 +1,9 @@
-"""The Kubernetes API client that the operator and the CSI drivers share.
+"""The one way in which the operator, the CSI drivers and the kubectl plugin reach Kubernetes.
 
-`credentials` finds the API server and the account to use, and `client` sends the requests. `leader_election`
-elects the active process. `replication` is the status of a CurveReplication.
+`objects` has a struct for each kind, and `client` reads and changes such objects. `paging` and `responses` limit the
+size of what it reads. Its requests go through a `connection`: `direct` is the one for daemons, with the account that
+`credentials` finds.
+
+`watch_cache` follows all objects of a kind, and `leader_election` elects the active process. `replication` is the
+status of a CurveReplication.
 """

@@ -1,65 +1,324 @@
-"""Requests and watches on the Kubernetes API, as plain JSON, through the official asynchronous client.
-
-The library provides authentication, TLS and transport. Its generated models are not used, because they would multiply
-the process's memory usage. This module adds the timeouts and connection reuse that recovery from a node failure needs,
-when the failed node may have run one of the API servers.
-"""
+"""The client through which the operator, the CSI drivers and the kubectl plugin read and change Kubernetes objects."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+import builtins
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 from urllib.parse import quote
 
-import aiohttp
-from kubernetes.aio.client import ApiClient
-from kubernetes.aio.client.rest import RESTClientObject
-from kubernetes.aio.config import ConfigException
+import msgspec
 
-from curve_kube.credentials import ConfigurationLoader
-from curve_storage.errors import (
-    Aborted,
-    AlreadyExists,
-    CurveError,
-    InvalidArgument,
-    NotFound,
-    PermissionDenied,
-    ResourceExhausted,
-    Unauthenticated,
-    Unavailable,
-)
+from curve_kube import paging, responses
+from curve_kube.connection import Connection, Request
+from curve_kube.objects import decoding
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.responses import MAX_OBJECT_BYTES, Expired, Status
+from curve_storage.errors import Aborted, NotFound
+from curve_storage.telemetry import logs
 
-Manifest = dict[str, Any]
-REQUEST_TIMEOUT: Final = 20.0
-"""The total timeout, in seconds, of a request on its own connection."""
-CONNECT_TIMEOUT: Final = 5.0
-"""The connect timeout in seconds. For a while, the Service still routes to the API server of a failed node."""
-READ_TIMEOUT: Final = 5.0
-"""The read timeout, in seconds, on a reused connection. It is short because that API server may have failed."""
-PAGE_SIZE: Final = 250
-"""The number of objects in one page of a list."""
-_MAX_CONNECTIONS: Final = 32
-_KEEPALIVE_SECONDS: Final = 300.0
-_READ_BUFFER_BYTES: Final = 1 << 30
-"""A limit for aiohttp's read buffer that is so high that it is never reached.
+if TYPE_CHECKING:
+    import aiohttp
 
-When aiohttp resumes reading after a full buffer, it restarts the read timer even at the end of a response. That timer
-then fails the next request on the connection.
-"""
-_ERRORS: Final[Mapping[int, type[CurveError]]] = {
-    400: InvalidArgument,
-    401: Unauthenticated,
-    403: PermissionDenied,
-    404: NotFound,
-    409: Aborted,
-    410: Aborted,
-    422: InvalidArgument,
-}
-_METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+K = TypeVar("K", bound=KubeObject)
+
 _MAX_NAME_LENGTH: Final = 253
+_MAX_LIST_RESTARTS: Final = 2
+_JSON: Final = "application/json"
+_ONLY_METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+
+log = logs.get("curve_kube.client")
+
+
+@dataclass(frozen=True)
+class WatchEvent(Generic[K]):
+    """A change of an object. `type` is ADDED, MODIFIED, DELETED, or BOOKMARK for an object with only a version."""
+
+    type: str
+    object: K
+
+
+class _RawEvent(msgspec.Struct):
+    type: str
+    object: msgspec.Raw
+
+
+class KubeClient:
+    """A client of the Kubernetes API. It names objects by their struct in `curve_kube.objects`, such as `Pod`.
+
+    `namespace` is empty for a kind without namespaces, and for a list or watch of all namespaces.
+
+    Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise
+    Unavailable for a timeout and for any other failure, in which case a change may still have been made. Retries are
+    therefore left to the caller. Only aiohttp repeats a GET, PUT or DELETE once if the server closes the connection.
+
+    Args:
+        slow_timeout: Seconds to wait for the response to a list or a change, instead of the connection's default.
+        on_request: Is called for each request, to count them.
+    """
+
+    def __init__(
+        self, connection: Connection, *, slow_timeout: float | None = None, on_request: Callable[[], None] | None = None
+    ) -> None:
+        self._connection = connection
+        self._slow_timeout = slow_timeout
+        self._on_request = on_request
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        await self._connection.close()
+
+    async def get(self, kind: type[K], name: str, namespace: str = "") -> K | None:
+        """Return an object, or None if it does not exist or cannot have this name. Raises MalformedObject."""
+        try:
+            return await self.require(kind, name, namespace)
+        except NotFound:
+            return None
+
+    async def require(self, kind: type[K], name: str, namespace: str = "") -> K:
+        """Return an object that must exist. Raises NotFound or MalformedObject."""
+        body = await self._read(Request("GET", _object_path(kind, name, namespace), headers=_headers()))
+        return decoding.require_complete(decoding.from_json(kind, body))
+
+    async def get_manifest(self, kind: type[KubeObject], name: str, namespace: str = "") -> Manifest | None:
+        """Return an object with all its fields, or None if it does not exist."""
+        try:
+            body = await self._read(Request("GET", _object_path(kind, name, namespace), headers=_headers()))
+        except NotFound:
+            return None
+        return decoding.parse(body, dict[str, Any])
+
+    async def list(
+        self,
+        kind: type[K],
+        namespace: str = "",
+        *,
+        labels: str = "",
+        fields: str = "",
+        strict: bool = False,
+        missing_ok: bool = False,
+        only_metadata: bool = False,
+    ) -> AsyncIterator[K]:
+        """Yield the objects of a kind, while holding only one page of them in memory.
+
+        An object that cannot be decoded completely neither ends the list nor is left out. It has its `decode_error`
+        set, and callers that would act on an empty field must check that or use `strict`.
+
+        Args:
+            labels: A label selector.
+            fields: A field selector.
+            strict: Raise MalformedObject for such an object.
+            missing_ok: Yield nothing, instead of raising NotFound, if the CRD of the kind is not installed.
+            only_metadata: Let the API server leave out everything else.
+        """
+        accept = _ONLY_METADATA if only_metadata else _JSON
+        async for body in self._list_bodies(kind, namespace, _selectors(labels, fields), accept, missing_ok=missing_ok):
+            item = decode_and_warn(kind, body)
+            yield decoding.require_complete(item) if strict else item
+
+    async def list_all(
+        self,
+        kind: type[K],
+        namespace: str = "",
+        *,
+        labels: str = "",
+        fields: str = "",
+        strict: bool = False,
+        missing_ok: bool = False,
+        only_metadata: bool = False,
+    ) -> builtins.list[K]:
+        """Return all objects that `list` yields. Prefer `list` for the objects of tenants, which may be large."""
+        items = self.list(
+            kind,
+            namespace,
+            labels=labels,
+            fields=fields,
+            strict=strict,
+            missing_ok=missing_ok,
+            only_metadata=only_metadata,
+        )
+        return [item async for item in items]
+
+    async def list_manifests(
+        self,
+        kind: type[KubeObject],
+        namespace: str = "",
+        *,
+        labels: str = "",
+        fields: str = "",
+        missing_ok: bool = False,
+    ) -> AsyncIterator[Manifest]:
+        """Yield the objects of a kind with all their fields. The arguments are those of `list`."""
+        # The API server leaves these two fields out of the items of most lists.
+        names = {"apiVersion": kind.resource.api_version, "kind": kind.resource.kind}
+        async for body in self._list_bodies(kind, namespace, _selectors(labels, fields), _JSON, missing_ok=missing_ok):
+            yield names | decoding.parse(body, dict[str, Any])
+
+    def list_pages(
+        self, kind: type[KubeObject], namespace: str = "", *, labels: str = ""
+    ) -> AsyncIterator[paging.Page]:
+        """Yield the pages of one version of a list, from which a watch can continue. Raises Expired."""
+        return self._pages(kind, namespace, _selectors(labels, ""), _JSON)
+
+    async def watch(
+        self, kind: type[K], namespace: str = "", *, seconds: int, labels: str = "", version: str = ""
+    ) -> AsyncIterator[WatchEvent[K]]:
+        """Yield the changes since `version` for the given number of seconds. An object may have a `decode_error`.
+
+        Without a version, the watch begins with an ADDED event for each object.
+
+        Raises:
+            Expired: The version is too old.
+        """
+        path = _collection_path(kind, namespace)
+        query = {**_selectors(labels, ""), "watch": "true", "allowWatchBookmarks": "true"}
+        query["timeoutSeconds"] = str(seconds)
+        if version:
+            query["resourceVersion"] = version
+        async with self._send(Request("GET", path, query, _headers(), watch_seconds=seconds)) as response:
+            await responses.check_status(response, path)
+            async for line in responses.read_lines(response):
+                event = decoding.parse(line, _RawEvent)
+                if event.type == "ERROR":
+                    raise decoding.parse(bytes(event.object), Status).to_error(path)
+                yield WatchEvent(event.type, decode_and_warn(kind, bytes(event.object)))
+
+    async def create(self, kind: type[KubeObject], manifest: Manifest) -> Manifest:
+        """Create an object in the namespace that its manifest names, and return it as it was stored."""
+        path = _collection_path(kind, manifest.get("metadata", {}).get("namespace", ""))
+        return await self._change("POST", path, manifest)
+
+    async def apply(self, kind: type[KubeObject], manifest: Manifest, manager: str) -> Manifest:
+        """Apply the manifest server-side, taking over any of its fields that other managers own."""
+        query = {"fieldManager": manager, "force": "true"}
+        return await self._change("PATCH", _path_of(kind, manifest), manifest, "application/apply-patch+yaml", query)
+
+    async def replace(self, kind: type[KubeObject], manifest: Manifest, *, subresource: str = "") -> Manifest:
+        """Replace an object, or only its `subresource`. Raises Aborted if the manifest's resourceVersion is outdated.
+
+        Fields that the manifest lacks are removed, so derive it from `get_manifest`.
+        """
+        path = _path_of(kind, manifest)
+        return await self._change("PUT", f"{path}/{subresource}" if subresource else path, manifest)
+
+    async def patch(
+        self,
+        kind: type[KubeObject],
+        name: str,
+        namespace: str,
+        changes: Manifest,
+        *,
+        version: str = "",
+        subresource: str = "",
+        strategic: bool = False,
+    ) -> Manifest:
+        """Apply a JSON merge patch, which replaces lists as a whole, and return the result.
+
+        Args:
+            version: Raise Aborted unless the object still has this resourceVersion.
+            strategic: Merge lists by their keys, such as conditions by their type. Custom resources do not allow this.
+        """
+        path = _object_path(kind, name, namespace)
+        if version:
+            changes = {**changes, "metadata": {**changes.get("metadata", {}), "resourceVersion": version}}
+        content_type = "application/strategic-merge-patch+json" if strategic else "application/merge-patch+json"
+        return await self._change("PATCH", f"{path}/{subresource}" if subresource else path, changes, content_type)
+
+    async def delete(
+        self,
+        kind: type[KubeObject],
+        name: str,
+        namespace: str = "",
+        *,
+        uid: str = "",
+        version: str = "",
+        force: bool = False,
+    ) -> None:
+        """Delete an object if it exists and still has the `uid` and the resource `version` that are given.
+
+        With `force`, the deletion of a pod does not wait for its kubelet.
+        """
+        options: Manifest = {"propagationPolicy": "Background"}
+        if force:
+            options["gracePeriodSeconds"] = 0
+        if preconditions := {key: value for key, value in (("uid", uid), ("resourceVersion", version)) if value}:
+            options["preconditions"] = preconditions
+        ignored = (NotFound, Aborted) if preconditions else (NotFound,)
+        with suppress(*ignored):
+            await self._change("DELETE", _object_path(kind, name, namespace), options)
+
+    async def _list_bodies(
+        self, kind: type[KubeObject], namespace: str, selectors: Mapping[str, str], accept: str, *, missing_ok: bool
+    ) -> AsyncIterator[bytes]:
+        """Yield the JSON of each object once, even if the list expires and has to be read again from its start."""
+        yielded: set[tuple[str, str]] = set()
+        for restarts in range(_MAX_LIST_RESTARTS + 1):
+            before_restart = frozenset(yielded)
+            try:
+                async for page in self._pages(kind, namespace, selectors, accept):
+                    for body in map(bytes, page.items or ()):
+                        identity = decoding.from_json(KubeObject, body)
+                        key = (identity.namespace, identity.name)
+                        if key not in before_restart:
+                            yielded.add(key)
+                            yield body
+                return
+            except Expired:
+                if restarts == _MAX_LIST_RESTARTS:
+                    raise
+            except NotFound:
+                # After the first object, this would pass off a part of the list as all of it.
+                if yielded or not missing_ok:
+                    raise
+                return
+
+    def _pages(
+        self, kind: type[KubeObject], namespace: str, selectors: Mapping[str, str], accept: str
+    ) -> AsyncIterator[paging.Page]:
+        async def fetch(position: Mapping[str, str], max_bytes: int) -> bytes:
+            path = _collection_path(kind, namespace)
+            request = Request("GET", path, {**selectors, **position}, _headers(accept), None, self._slow_timeout)
+            return await self._read(request, max_bytes)
+
+        return paging.read_pages(fetch)
+
+    async def _change(
+        self, method: str, path: str, body: Manifest, content_type: str = _JSON, query: Mapping[str, str] | None = None
+    ) -> Manifest:
+        headers = {**_headers(), "Content-Type": content_type}
+        request = Request(method, path, query or {}, headers, body, self._slow_timeout)
+        return decoding.parse(await self._read(request), dict[str, Any])
+
+    async def _read(self, request: Request, max_bytes: int = MAX_OBJECT_BYTES) -> bytes:
+        async with self._send(request) as response:
+            await responses.check_status(response, request.path)
+            return await responses.read_body(response, max_bytes)
+
+    def _send(self, request: Request) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        if self._on_request is not None:
+            self._on_request()
+        return self._connection.send(request)
+
+
+def decode_and_warn(kind: type[K], body: bytes) -> K:
+    """Decode an object of a list or a watch, and log a warning if it has a `decode_error`."""
+    item = decoding.from_json(kind, body)
+    if item.decode_error:
+        log.warning(
+            "cannot decode a part of a Kubernetes object",
+            kind=kind.resource.kind,
+            namespace=item.namespace,
+            name=item.name,
+            reason=item.decode_error,
+        )
+    return item
 
 
 def path_segment(name: str) -> str:
@@ -72,216 +331,27 @@ def path_segment(name: str) -> str:
     return quote(name, safe="")
 
 
-class _KeepAliveTransport(RESTClientObject):
-    """The library's transport, changed to keep an idle connection open for longer than aiohttp's 15 seconds."""
-
-    def _create_connector(self) -> aiohttp.TCPConnector:
-        return aiohttp.TCPConnector(ssl=self.ssl_context, keepalive_timeout=_KEEPALIVE_SECONDS)
-
-
-class RestClient:
-    """A client that addresses objects by their paths.
-
-    Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise
-    Unavailable for a timeout and for any other failure, in which case a change may still have been made. Retries are
-    therefore left to the caller. Only aiohttp repeats a GET, PUT or DELETE once if the server closes the connection.
-
-    Connections are reused until `close`, because after a node failure a working connection is more reliable than a new
-    one. Each watch has its own connection. With `short_lived`, so has each request; it then gets a longer timeout, and
-    the client does not need to be closed.
-
-    `user_agent` also names the manager of the fields that the client sets.
-    """
-
-    def __init__(
-        self, access: ConfigurationLoader, *, short_lived: bool = False, user_agent: str = "curve-csi"
-    ) -> None:
-        self._access = access
-        self._short_lived = short_lived
-        self._user_agent = user_agent
-        self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
-        self._open: set[ApiClient] = set()
-        self._idle: list[ApiClient] = []
-        """A stack of clients with one connection each, so that the connection that worked last is used next.
-
-        A single client would rotate through all its connections, including those to a failed API server.
-        """
-
-    async def watch(self, path: str, query: Mapping[str, str], seconds: int) -> AsyncIterator[Manifest]:
-        """Yield watch events, each with the keys `type` and `object`, for the given number of seconds."""
-        query = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(seconds)}
-        timeout = aiohttp.ClientTimeout(seconds + REQUEST_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
-        async with self._request("GET", path, None, query, timeout=timeout) as response:
-            rest = b""
-            async for part in response.content.iter_any():
-                *lines, rest = (rest + part).split(b"\n")
-                for line in lines:
-                    yield json.loads(line)
-
-    async def read(self, path: str, **query: str) -> Manifest:
-        """Return an object that must exist, or one page of a list."""
-        return await self.call("GET", path, query=query)
-
-    async def get(self, path: str) -> Manifest | None:
-        try:
-            return await self.read(path)
-        except NotFound:
-            return None
-
-    async def items(self, path: str, *, only_metadata: bool = False, **query: str) -> list[Manifest]:
-        """Return the objects of a list. They are read in pages, because decoding a response blocks the event loop."""
-        headers = {"Accept": _METADATA} if only_metadata else {}
-        found: list[Manifest] = []
-        query["limit"] = str(PAGE_SIZE)
-        while True:
-            page = await self.call("GET", path, query=query, headers=headers)
-            found += page["items"] or []
-            if not (token := page.get("metadata", {}).get("continue")):
-                return found
-            query["continue"] = token
-
-    async def create(self, path: str, manifest: Manifest) -> Manifest:
-        return await self.call("POST", path, manifest)
-
-    async def patch(self, path: str, observed: Manifest, changes: Manifest) -> Manifest:
-        """Apply a merge patch and return the result. Raise Aborted if the object has changed since `observed`."""
-        metadata = {**changes.get("metadata", {}), "resourceVersion": observed["metadata"]["resourceVersion"]}
-        headers = {"Content-Type": "application/merge-patch+json"}
-        return await self.call("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
-
-    async def patch_status(self, path: str, uid: str, status: Manifest) -> None:
-        """Patch the status of the object with this UID, if it still exists. Conditions are merged by type."""
-        headers = {"Content-Type": "application/strategic-merge-patch+json"}
-        with suppress(NotFound, Aborted):
-            await self.call("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
-
-    async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
-        """Delete the object with this UID, if it still exists. `force` does not wait for the kubelet."""
-        options = {"preconditions": {"uid": uid}, **({"gracePeriodSeconds": 0} if force else {})}
-        with suppress(NotFound, Aborted):
-            await self.call("DELETE", path, options)
-
-    async def close(self) -> None:
-        clients = self._open
-        self._open = set()
-        self._idle = []
-        for client in clients:
-            await client.rest_client.close()
-
-    async def call(
-        self,
-        method: str,
-        path: str,
-        body: Manifest | None = None,
-        query: Mapping[str, str] | None = None,
-        headers: Mapping[str, str] | None = None,
-        *,
-        read_timeout: float | None = None,
-        max_bytes: int = 0,
-    ) -> Manifest:
-        """Send any request and return the response. `read_timeout` replaces READ_TIMEOUT.
-
-        Raises ResourceExhausted, without reading the rest, as soon as the response exceeds `max_bytes` if that is set.
-        """
-        if max_bytes:
-            # A compressed response could exceed the limit many times over in one read.
-            headers = {**(headers or {}), "Accept-Encoding": "identity"}
-        if self._short_lived:
-            timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
-        else:
-            timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT, sock_read=read_timeout or READ_TIMEOUT)
-        async with self._request(method, path, body, query, headers, timeout=timeout) as response:
-            result: Manifest = await (_read_limited(response, max_bytes) if max_bytes else response.json())
-            return result
-
-    def _new_client(self) -> ApiClient:
-        configuration = self._access()
-        # The CAs of older clusters lack the key identifiers that strict verification requires.
-        configuration.disable_strict_ssl_verification = True
-        # A proxy in the environment is meant for S3, not for the API server.
-        configuration.client_session_kwargs = {"trust_env": False, "read_bufsize": _READ_BUFFER_BYTES}
-        client = ApiClient(configuration)
-        client.rest_client = _KeepAliveTransport(configuration)
-        client.user_agent = self._user_agent
-        return client
-
-    @asynccontextmanager
-    async def _client(self, *, reuse: bool) -> AsyncIterator[ApiClient]:
-        """Provide a client for one request."""
-        if not reuse:
-            async with self._new_client() as client:
-                yield client
-            return
-        async with self._slots:
-            client = self._idle.pop() if self._idle else self._new_client()
-            self._open.add(client)
-            try:
-                yield client
-            except (aiohttp.ClientError, OSError):
-                # Replace the client, so that the next request loads the CA again in case it has been rotated.
-                self._open.discard(client)
-                await client.rest_client.close()
-                raise
-            finally:
-                if client in self._open:
-                    self._idle.append(client)
-
-    @asynccontextmanager
-    async def _request(
-        self,
-        method: str,
-        path: str,
-        body: Manifest | None,
-        query: Mapping[str, str] | None,
-        headers: Mapping[str, str] | None = None,
-        *,
-        timeout: aiohttp.ClientTimeout,
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request: on its own connection if it has a total timeout, and on a reused one otherwise."""
-        try:
-            async with self._client(reuse=timeout.total is None) as client:
-                request = await client.param_serialize(
-                    method,
-                    path,
-                    query_params=list((query or {}).items()),
-                    header_params={"Accept": "application/json", **(headers or {})},
-                    body=body,
-                    auth_settings=["BearerToken"],
-                )
-                async with (await client.call_api(*request, _request_timeout=timeout)).response as response:
-                    if response.status >= 400:
-                        raise _to_error(response.status, await response.text(), path)
-                    yield response
-        except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
-            raise Unavailable(
-                f"cannot reach the Kubernetes API: {error!r}",
-                where=path,
-                todo="If this persists, check the API servers",
-            ) from error
+def _collection_path(kind: type[KubeObject], namespace: str) -> str:
+    resource = kind.resource
+    root = "/api/v1" if resource.api_version == "v1" else f"/apis/{resource.api_version}"
+    if namespace:
+        return f"{root}/namespaces/{path_segment(namespace)}/{resource.plural}"
+    return f"{root}/{resource.plural}"
 
 
-async def _read_limited(response: aiohttp.ClientResponse, max_bytes: int) -> Any:
-    body = bytearray()
-    async for part in response.content.iter_any():
-        body += part
-        if len(body) > max_bytes:
-            raise ResourceExhausted(f"the response exceeds {max_bytes} bytes", where=response.url.path)
-    return json.loads(body)
+def _object_path(kind: type[KubeObject], name: str, namespace: str) -> str:
+    return f"{_collection_path(kind, namespace)}/{path_segment(name)}"
 
 
-def _to_error(status: int, body: str, path: str) -> CurveError:
-    """Return the exception for an error response, whose body is usually a Status object."""
-    try:
-        document = json.loads(body)
-        message, reason = document.get("message"), document.get("reason")
-    except (ValueError, AttributeError):
-        message = body[:200]
-        reason = None
-    what = f"{message or 'the request to the Kubernetes API failed'} (HTTP {status})"
-    kind = AlreadyExists if reason == "AlreadyExists" else _ERRORS.get(status, Unavailable)
-    if kind is not PermissionDenied:
-        return kind(what, where=path)
-    # A terminating namespace rejects new objects regardless of permissions.
-    if "being terminated" in what:
-        return kind(what, where=path, todo="Wait until the namespace has been deleted")
-    return kind(what, where=path, todo="Grant the service account this permission")
+def _path_of(kind: type[KubeObject], manifest: Manifest) -> str:
+    metadata = manifest["metadata"]
+    return _object_path(kind, metadata["name"], metadata.get("namespace", ""))
+
+
+def _selectors(labels: str, fields: str) -> dict[str, str]:
+    return {key: value for key, value in (("labelSelector", labels), ("fieldSelector", fields)) if value}
+
+
+def _headers(accept: str = _JSON) -> dict[str, str]:
+    # A compressed response could exceed the limit on its size many times over in one read.
+    return {"Accept": accept, "Accept-Encoding": "identity"}

@@ -9,13 +9,17 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Literal, NamedTuple
 
-from curve_kube.client import Manifest, RestClient
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Lease, LeaseSpec
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import Aborted, AlreadyExists, CurveError
 from curve_storage.telemetry import logs
-
-API = "coordination.k8s.io/v1"
 
 LEASE_DURATION = 15.0
 RENEW_INTERVAL = 3.0
@@ -33,53 +37,46 @@ It must be less than LEASE_DURATION.
 log = logs.get("curve_kube.leader_election")
 
 
-@dataclass
+@dataclass(frozen=True)
 class LeaseObservation:
-    """The last observed change of the Lease: its fingerprint, and the time on this process's monotonic clock."""
+    """The last observed state of the Lease, and when this process first saw it, on its monotonic clock."""
 
-    fingerprint: tuple[str, str, int] = ("", "", -1)
+    spec: LeaseSpec | None = None
     at: float = 0.0
 
+    @property
+    def holder(self) -> str:
+        return self.spec.holder_identity if self.spec else ""
 
-def decide(
-    lease: Manifest | None, identity: str, observed: LeaseObservation, now: float
-) -> tuple[str, LeaseObservation]:
+
+class Decision(NamedTuple):
+    """What a process does next with the Lease, and its updated observation."""
+
+    step: Literal["create", "renew", "take", "wait"]
+    observed: LeaseObservation
+
+
+def decide(lease: Lease | None, identity: str, observed: LeaseObservation, now: float) -> Decision:
     """Decide whether this process should create, renew or take over the leader Lease, or wait.
 
-    Return that step ("create", "renew", "take" or "wait") and the updated observation of the Lease. `now` is in seconds
-    on the monotonic clock.
+    `now` is in seconds on the monotonic clock.
     """
     if lease is None:
-        return "create", observed
-    spec = lease.get("spec") or {}
-    holder = spec.get("holderIdentity") or ""
-    fingerprint = (holder, spec.get("renewTime") or "", int(spec.get("leaseTransitions") or 0))
-    if fingerprint != observed.fingerprint:
-        observed = LeaseObservation(fingerprint, now)
-    if holder == identity:
-        return "renew", observed
-    if not holder or now - observed.at > float(spec.get("leaseDurationSeconds") or LEASE_DURATION):
-        return "take", observed
-    return "wait", observed
+        return Decision("create", observed)
+    if lease.spec != observed.spec:
+        observed = LeaseObservation(lease.spec, now)
+    if observed.holder == identity:
+        return Decision("renew", observed)
+    if not observed.holder or now - observed.at > (lease.spec.lease_duration_seconds or LEASE_DURATION):
+        return Decision("take", observed)
+    return Decision("wait", observed)
 
 
 class LeaderElector:
     """One process's participation in the leader election."""
 
-    def __init__(
-        self,
-        api: RestClient,
-        clock: Clock,
-        *,
-        name: str,
-        namespace: str,
-        identity: str,
-        write_timeout: float | None = None,
-    ) -> None:
-        """`write_timeout` is the seconds to wait for the reply to a write. The default is the client's read timeout."""
-        self._api = api
-        self._write_timeout = write_timeout
-        self._leases = f"/apis/{API}/namespaces/{namespace}/leases"
+    def __init__(self, kube: KubeClient, clock: Clock, *, name: str, namespace: str, identity: str) -> None:
+        self._kube = kube
         self._clock = clock
         self._name = name
         self._namespace = namespace
@@ -94,16 +91,16 @@ class LeaderElector:
     async def try_acquire_or_renew(self) -> bool:
         """Try once to acquire or renew the Lease. Return False if another process holds it or won the race."""
         sent = self._clock.monotonic()
-        lease = await self._api.get(f"{self._leases}/{self._name}")
+        stored = await self._kube.get_manifest(Lease, self._name, self._namespace)
+        lease = None if stored is None else from_manifest(Lease, stored)
         step, self._observed = decide(lease, self._identity, self._observed, self._clock.monotonic())
         if step == "wait":
             return False
         try:
-            if step == "create":
-                await self._api.call("POST", self._leases, self._manifest(None), read_timeout=self._write_timeout)
+            if stored is None:
+                await self._kube.create(Lease, self._manifest(None))
             else:
-                assert lease is not None
-                await self._replace(self._manifest(lease, transition=step == "take"))
+                await self._kube.replace(Lease, self._manifest(stored, transition=step == "take"))
         except (Aborted, AlreadyExists):
             return False
         self._renewed = sent
@@ -112,39 +109,53 @@ class LeaderElector:
     async def acquire(self) -> None:
         """Wait until this process is the leader."""
         logged = False
-        while True:
-            try:
-                if await self.try_acquire_or_renew():
-                    log.info("acquired the leader Lease", identity=self._identity)
-                    return
-                if not logged:
-                    log.info(
-                        "standing by while another replica holds the leader Lease",
-                        holder=self._observed.fingerprint[0],
-                    )
-                    logged = True
-            except CurveError as error:
-                log.warning("failed to acquire the leader Lease; retrying", error=str(error))
-            await asyncio.sleep(RENEW_INTERVAL)
+
+        async def stand_for_election() -> None:
+            nonlocal logged
+            if await self.try_acquire_or_renew():
+                raise StopRepeating
+            if not logged:
+                log.info("standing by while another replica holds the leader Lease", holder=self._observed.holder)
+                logged = True
+
+        await repeat(
+            "leader election",
+            stand_for_election,
+            interval=RENEW_INTERVAL,
+            log=log,
+            failure="failed to acquire the leader Lease; retrying",
+            restart_helps=True,
+        )
+        log.info("acquired the leader Lease", identity=self._identity)
 
     async def keep_renewing(self) -> None:
         """Renew the Lease until cancelled, and return as soon as another process may consider it expired."""
-        while True:
-            await asyncio.sleep(RENEW_INTERVAL)
-            try:
-                async with asyncio.timeout(ABORT_DEADLINE - (self._clock.monotonic() - (self._renewed or 0.0))):
-                    renewed = await self.try_acquire_or_renew()
-                if not renewed and not self.is_leader():
-                    break
-                if self._observed.fingerprint[0] not in ("", self._identity):
-                    break
-            except TimeoutError:
-                break
-            except CurveError as error:
-                log.warning("failed to renew the leader Lease", error=str(error))
-            if not self.is_leader():
-                break
+        await repeat(
+            "leader lease",
+            self._renew,
+            interval=RENEW_INTERVAL,
+            pause_first=True,
+            # The default backoff after an unexpected error could outlast the Lease.
+            retry=Backoff(RENEW_INTERVAL, RENEW_INTERVAL),
+            log=log,
+            failure="failed to renew the leader Lease",
+            restart_helps=True,
+        )
         log.error("lost the leader Lease; stopping", identity=self._identity)
+
+    async def _renew(self) -> None:
+        """Renew the Lease once. Raises StopRepeating if this process is no longer the leader."""
+        try:
+            async with asyncio.timeout(ABORT_DEADLINE - (self._clock.monotonic() - (self._renewed or 0.0))):
+                await self.try_acquire_or_renew()
+        except TimeoutError:
+            raise StopRepeating from None
+        except Exception as error:
+            if self.is_leader():
+                raise
+            log.warning("failed to renew the leader Lease", error=str(error))
+        if not self.is_leader() or self._observed.holder not in ("", self._identity):
+            raise StopRepeating
 
     async def release(self) -> None:
         """Release the Lease, so that a standby does not have to wait for it to expire."""
@@ -152,26 +163,20 @@ class LeaderElector:
             return
         self._renewed = None
         try:
-            lease = await self._api.get(f"{self._leases}/{self._name}")
-            if lease and (lease.get("spec") or {}).get("holderIdentity") == self._identity:
-                lease["spec"]["holderIdentity"] = ""
-                await self._replace(lease)
+            stored = await self._kube.get_manifest(Lease, self._name, self._namespace)
+            if stored and from_manifest(Lease, stored).spec.holder_identity == self._identity:
+                stored["spec"]["holderIdentity"] = ""
+                await self._kube.replace(Lease, stored)
         except CurveError as error:
             log.warning("failed to release the leader Lease; a standby takes over when it expires", error=str(error))
 
-    async def _replace(self, lease: Manifest) -> None:
-        await self._api.call("PUT", f"{self._leases}/{self._name}", lease, read_timeout=self._write_timeout)
-
-    def _manifest(self, lease: Manifest | None, *, transition: bool = False) -> Manifest:
+    def _manifest(self, stored: Manifest | None, *, transition: bool = False) -> Manifest:
+        """Return the Lease with this process as its holder. All other fields of the `stored` one are kept."""
         now = datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        spec = dict((lease or {}).get("spec") or {})
-        spec.update(
-            holderIdentity=self._identity,
-            leaseDurationSeconds=int(LEASE_DURATION),
-            renewTime=now,
-        )
-        if lease is None or transition:
+        spec = dict((stored or {}).get("spec") or {})
+        spec.update(holderIdentity=self._identity, leaseDurationSeconds=int(LEASE_DURATION), renewTime=now)
+        if stored is None or transition:
             spec["acquireTime"] = now
             spec["leaseTransitions"] = int(spec.get("leaseTransitions") or 0) + (1 if transition else 0)
-        metadata = (lease or {}).get("metadata") or {"name": self._name, "namespace": self._namespace}
-        return {"apiVersion": API, "kind": "Lease", "metadata": metadata, "spec": spec}
+        metadata = (stored or {}).get("metadata") or {"name": self._name, "namespace": self._namespace}
+        return {"apiVersion": Lease.resource.api_version, "kind": "Lease", "metadata": metadata, "spec": spec}

@@ -22,7 +22,7 @@ from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.services import BackgroundTask, Services
 from curve_kube import credentials
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import SystemClock
 

@@ -25,7 +25,7 @@ from aiohttp import web
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import (
     CurveError,

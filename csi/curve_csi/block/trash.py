@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_kube import credentials
-from curve_kube.client import Manifest, RestClient
+from curve_kube.rest import Manifest, RestClient
 from curve_storage.errors import ConfigError, PermissionDenied
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import claims, logs

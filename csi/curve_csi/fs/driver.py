@@ -11,7 +11,8 @@ from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.services import BackgroundTask, Services
-from curve_kube import client, credentials
+from curve_kube import credentials
+from curve_kube import rest as client
 from curve_storage.client.cluster import Cluster
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
 from curve_csi.fs import volume_id
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_storage.errors import CurveError, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient

@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from curve_kube import client as kubernetes_api
+from curve_kube import rest as kubernetes_api
 from curve_storage.aio.backoff import Backoff
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from curve_csi.spec import topology
 from curve_kube import credentials
-from curve_kube.client import Manifest, RestClient
+from curve_kube.rest import Manifest, RestClient
 from curve_storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
 _MAX_ATTEMPTS: Final = 4

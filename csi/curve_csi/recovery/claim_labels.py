@@ -14,7 +14,7 @@ from curve_csi.block import volume_id as block_id
 from curve_csi.block.backend import MDS_TIMEOUT
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.backend import FilesystemBackend
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.fs.admin import quotas

@@ -16,7 +16,7 @@ from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_csi.recovery.restore_events import RestoreEvents
 from curve_kube import credentials
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs

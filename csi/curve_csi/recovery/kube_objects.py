@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.client import Manifest, RestClient, path_segment
+from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.clock import Clock
 from curve_storage.errors import AlreadyExists, CurveError, NotFound
 from curve_storage.telemetry import logs

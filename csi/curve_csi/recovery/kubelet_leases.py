@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 
 MAX_OBSERVATION_GAP = 10.0
 """The maximum seconds between two readings of the kubelets' Leases.

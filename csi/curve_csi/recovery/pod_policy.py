@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_storage.errors import CurveError
 from curve_storage.model.pool_names import is_local_pool
 

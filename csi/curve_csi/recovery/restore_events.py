@@ -7,7 +7,7 @@ from contextlib import suppress
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT
 from curve_csi.recovery.kube_objects import KubeObjects
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import NotFound
 from curve_storage.proto import mds_pb2 as mds

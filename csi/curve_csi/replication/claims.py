@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from curve_csi.block import volume_id
 from curve_csi.snapshots.claims import labels_of
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_kube.replication import AWAITS_DATA, ClaimState, ClaimStatus, SharedSource, SiteStatus
 from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.model.pool_names import is_local_pool

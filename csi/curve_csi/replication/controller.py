@@ -11,8 +11,10 @@ from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.replication import claims, resources
 from curve_csi.replication.drills import Drills
 from curve_csi.replication.reconcile import Reconciler
-from curve_kube.client import Manifest, RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
 from curve_kube.leader_election import LeaderElector
+from curve_kube.rest import Manifest, RestClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import mds_pb2 as mds
@@ -62,7 +64,13 @@ class ReplicationController:
     async def run(self) -> None:
         """Take part in the leader election, and reconcile CurveReplications while elected, until cancelled."""
         identity = f"{os.uname().nodename}-{os.getpid()}"
-        elector = LeaderElector(self._api, self._clock, name=LEASE, namespace=self._namespace, identity=identity)
+        elector = LeaderElector(
+            KubeClient(DirectConnection(self._api._access, short_lived=True)),
+            self._clock,
+            name=LEASE,
+            namespace=self._namespace,
+            identity=identity,
+        )
         while True:
             await elector.acquire()
             work = asyncio.create_task(self._lead())

@@ -11,8 +11,8 @@ from contextlib import suppress
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.replication import claims, resources
-from curve_kube.client import Manifest, RestClient, path_segment
 from curve_kube.replication import ClaimStatus, Drill
+from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition, FullCopyRequired, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb

@@ -16,8 +16,8 @@ from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec import capacity, topology
 from curve_csi.spec.labels import CREATOR_LABEL, claim_labels
-from curve_kube.client import Manifest, RestClient, path_segment
 from curve_kube.replication import ClaimStatus
+from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import quotas

@@ -13,8 +13,8 @@ from curve_csi.replication.claims import Observed, Replica
 from curve_csi.replication.drills import Drills
 from curve_csi.snapshots.claims import labels_of
 from curve_csi.spec.labels import CREATOR_LABEL
-from curve_kube.client import Manifest, RestClient
 from curve_kube.replication import ClaimStatus, Request, SharedSource, SiteStatus
+from curve_kube.rest import Manifest, RestClient
 from curve_storage.client.backups import to_exception
 from curve_storage.client.replications import phase_name, role_name
 from curve_storage.clock import Clock

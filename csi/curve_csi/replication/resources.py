@@ -7,8 +7,8 @@ from contextlib import suppress
 from datetime import datetime
 
 from curve_csi.replication.claims import is_exempt
-from curve_kube.client import Manifest, RestClient, path_segment
 from curve_kube.replication import AWAITS_DATA
+from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.errors import Aborted, FailedPrecondition, NotFound
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
 

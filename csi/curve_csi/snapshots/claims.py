@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube import credentials
-from curve_kube.client import Manifest, RestClient, path_segment
+from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NAMESPACE_UID_LABEL

@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.kube.client import KubeClient

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.kube.client import KubeClient
 from curve_storage.aio.tasks import gather_or_cancel

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess, Permission
 from curve_operator.kube.client import KubeClient

@@ -14,7 +14,7 @@ from itertools import chain
 import aiohttp
 import msgspec
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import inventory, names
 from curve_storage.diagnosis.kube import Database, DatabaseMember, Statement
 from curve_storage.system.network import join_address

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import inventory, names
 from curve_operator.dashboard.databases import fetch_databases
 from curve_operator.kube.client import KubeClient

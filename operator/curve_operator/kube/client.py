@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from curve_kube import credentials
-from curve_kube.client import PAGE_SIZE, Manifest, RestClient, path_segment
+from curve_kube.rest import PAGE_SIZE, Manifest, RestClient, path_segment
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 import kopf
 
+from curve_kube import client, credentials
+from curve_kube.direct import DirectConnection
 from curve_kube.leader_election import LeaderElector
 from curve_operator.api import kinds
 from curve_operator.controllers import node_certificates
@@ -66,14 +68,17 @@ class OperatorProcess:
         endpoint = HttpEndpoint(*self.http, metrics.registry(), self._health, lambda: None)
         await endpoint.start()
         try:
-            async with connect() as kube:
+            access = credentials.in_cluster_or_kubeconfig()
+            elections = client.KubeClient(
+                DirectConnection(access, user_agent="curve-operator"), slow_timeout=SLOW_TIMEOUT
+            )
+            async with connect() as kube, elections:
                 lease = LeaderElector(
-                    kube.rest,
+                    elections,
                     clock,
                     name=LEASE_NAME,
                     namespace=self.lease_namespace,
                     identity=self.identity,
-                    write_timeout=SLOW_TIMEOUT,
                 )
                 LEADER.set(0)
                 acquiring = asyncio.create_task(lease.acquire())

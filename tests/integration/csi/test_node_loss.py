@@ -26,8 +26,8 @@ from curve_csi.options import parse
 from curve_csi.recovery.controller import Recovery, RecoveryTiming
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.client import RestClient
 from curve_kube.credentials import in_cluster_or_kubeconfig
+from curve_kube.rest import RestClient
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config

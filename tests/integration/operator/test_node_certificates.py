@@ -21,8 +21,8 @@ from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.main import Driver
 from curve_csi.options import parse
 from curve_kube import credentials
-from curve_kube.client import RestClient
 from curve_kube.credentials import from_service_account
+from curve_kube.rest import RestClient
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data

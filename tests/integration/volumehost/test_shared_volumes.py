@@ -26,8 +26,8 @@ from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
-from curve_kube.client import RestClient
 from curve_kube.credentials import in_cluster_or_kubeconfig
+from curve_kube.rest import RestClient
 from curve_storage.cli.connect import connect_mds
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, InUse, PermissionDenied, Unavailable
 from curve_storage.playground import Playground, PlaygroundOptions

@@ -20,7 +20,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.restore_events import RestoreEvents
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster

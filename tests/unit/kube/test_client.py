@@ -17,7 +17,7 @@ from curve_csi.kube import node_certificate
 from curve_csi.kube.nodes import KubernetesNodes
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube import client
+from curve_kube import rest as client
 from curve_kube.credentials import from_service_account
 from curve_operator.pki import authority
 from curve_storage.clock import SystemClock

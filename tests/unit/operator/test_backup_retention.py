@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_operator.controllers.snapshot_schedule import abandoned, reconcile, retention
 from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube.client import RestClient
+from curve_kube.rest import RestClient
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.snapshot_schedule import reconcile, retention
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess

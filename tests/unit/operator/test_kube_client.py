@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube import client, credentials
+from curve_kube import credentials
+from curve_kube import rest as client
 from curve_operator.kube.client import KubeClient, connect
 from curve_storage.errors import (
     ConfigError,

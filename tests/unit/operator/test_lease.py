@@ -11,16 +11,17 @@ from typing import Any, cast
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube import client, credentials
+from curve_kube import credentials, direct
 from curve_kube import leader_election as module
-from curve_kube.client import RestClient
+from curve_kube.client import KubeClient
 from curve_kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
+from curve_kube.objects.core import Lease
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.runtime.process import OperatorProcess
 from curve_storage.clock import ManualClock
 from curve_storage.errors import Aborted, AlreadyExists, PermissionDenied, Unavailable
+from tests.support.fake_api_server import FakeApiServer
 from tests.support.service_account import serving_context
-
-LEASES = "/apis/coordination.k8s.io/v1/namespaces/n/leases"
 
 
 class FakeApi:
@@ -31,23 +32,21 @@ class FakeApi:
         self.version = 0
         self.down = False
         self.failed_call = asyncio.Event()
-        self.write_timeouts: list[float | None] = []
 
-    async def get(self, path: str) -> dict[str, Any] | None:
-        assert path == f"{LEASES}/l"
+    async def get_manifest(self, kind: type[Lease], name: str, namespace: str) -> dict[str, Any] | None:
+        assert (kind, name, namespace) == (Lease, "l", "n")
         self._check()
         return copy.deepcopy(self.object)
 
-    async def call(
-        self, method: str, path: str, manifest: dict[str, Any], read_timeout: float | None
-    ) -> dict[str, Any]:
-        self.write_timeouts.append(read_timeout)
-        assert (method, path) in (("POST", LEASES), ("PUT", f"{LEASES}/l"))
+    async def create(self, kind: type[Lease], manifest: dict[str, Any]) -> dict[str, Any]:
         self._check()
-        if method == "POST":
-            if self.object is not None:
-                raise AlreadyExists("exists")
-        elif self.object is None or manifest["metadata"].get("resourceVersion") != str(self.version):
+        if self.object is not None:
+            raise AlreadyExists("exists")
+        return self._store(manifest)
+
+    async def replace(self, kind: type[Lease], manifest: dict[str, Any]) -> dict[str, Any]:
+        self._check()
+        if self.object is None or manifest["metadata"].get("resourceVersion") != str(self.version):
             raise Aborted("conflict")
         return self._store(manifest)
 
@@ -65,7 +64,7 @@ class FakeApi:
 
 def candidate(api: FakeApi, name: str, start: float = 0.0) -> tuple[LeaderElector, ManualClock]:
     clock = ManualClock(start)
-    return LeaderElector(cast(RestClient, api), clock, name="l", namespace="n", identity=name), clock
+    return LeaderElector(cast(KubeClient, api), clock, name="l", namespace="n", identity=name), clock
 
 
 async def test_second_candidate_waits_until_lease_expires() -> None:
@@ -121,12 +120,20 @@ async def test_released_lease_can_be_acquired_immediately() -> None:
 
 
 async def test_every_write_of_the_lease_waits_as_long_as_the_caller_chose() -> None:
-    api = FakeApi()
-    one = LeaderElector(cast(RestClient, api), ManualClock(0), name="l", namespace="n", identity="a", write_timeout=42)
+    api = FakeApiServer()
+    kube = KubeClient(api, slow_timeout=42)
+    one = LeaderElector(kube, ManualClock(0), name="l", namespace="n", identity="a")
     for _ in ("create", "renew"):
         assert await one.try_acquire_or_renew()
     await one.release()
-    assert api.write_timeouts == [42, 42, 42]
+    assert [request.read_timeout for request in api.requests if request.method != "GET"] == [42, 42, 42]
+
+
+async def test_renewal_keeps_the_fields_that_curve_does_not_read() -> None:
+    api = FakeApi()
+    api.object = {"metadata": {"resourceVersion": "0", "annotations": {"a": "b"}}, "spec": {"strategy": "Other"}}
+    assert await candidate(api, "one")[0].try_acquire_or_renew()
+    assert (api.object["metadata"]["annotations"], api.object["spec"]["strategy"]) == ({"a": "b"}, "Other")
 
 
 async def test_operator_becomes_leader_if_a_write_takes_longer_than_the_read_timeout(
@@ -134,7 +141,7 @@ async def test_operator_becomes_leader_if_a_write_takes_longer_than_the_read_tim
 ) -> None:
     async def respond(request: web.BaseRequest) -> web.Response:
         if request.method == "POST":
-            await asyncio.sleep(2 * client.READ_TIMEOUT)
+            await asyncio.sleep(2 * direct.READ_TIMEOUT)
             return web.json_response(await request.json())
         if request.path.endswith("/curveclusters"):
             return web.json_response({"message": "forbidden"}, status=403)
@@ -146,7 +153,7 @@ async def test_operator_becomes_leader_if_a_write_takes_longer_than_the_read_tim
     monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT_DIRECTORY", tmp_path)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.port))
-    monkeypatch.setattr(client, "READ_TIMEOUT", 0.2)
+    monkeypatch.setattr(direct, "READ_TIMEOUT", 0.2)
     operator = OperatorProcess("curve:test", ["n"], lease_namespace="n", identity="a", http=("127.0.0.1", 0))
     async with server:
         # Only the leader lists the clusters. The refusal of that list ends it before it starts its watches.
@@ -179,7 +186,7 @@ async def test_hanging_renewal_is_abandoned_before_lease_expires(monkeypatch: py
     api = FakeApi()
     one, clock = candidate(api, "one")
     assert await one.try_acquire_or_renew()
-    monkeypatch.setattr(api, "get", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(api, "get_manifest", lambda *_: asyncio.Event().wait())
     clock.advance(LEASE_DURATION - 2.1)
     await asyncio.wait_for(one.keep_renewing(), 2.1)
 
@@ -215,7 +222,7 @@ async def test_lease_never_has_two_holders(seed: int) -> None:
 
 def test_decide_chooses_create_wait_take_or_renew() -> None:
     assert decide(None, "a", LeaseObservation(), 0)[0] == "create"
-    held = {"spec": {"holderIdentity": "b", "renewTime": "t", "leaseDurationSeconds": 15}}
+    held = from_manifest(Lease, {"spec": {"holderIdentity": "b", "renewTime": "t", "leaseDurationSeconds": 15}})
     step, seen = decide(held, "a", LeaseObservation(), 100)
     assert (step, seen.at) == ("wait", 100)
     assert decide(held, "a", seen, 116)[0] == "take"

@@ -19,7 +19,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
-from curve_kube.client import Manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention

@@ -1,0 +1,72 @@
+"""The kinds with which a client obtains a certificate, or has a token or a permission checked."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from msgspec import field
+
+from curve_kube.objects.meta import Condition, KubeObject, Record, Resource
+
+
+class SigningSpec(Record, frozen=True):
+    """The spec of a CertificateSigningRequest. The API server sets `username` and `extra` from the caller's token."""
+
+    signer_name: str = ""
+    request: str = ""
+    username: str = ""
+    extra: dict[str, tuple[str, ...]] = {}
+
+
+class SigningStatus(Record, frozen=True):
+    """The status of a CertificateSigningRequest. `certificate` is PEM in base64."""
+
+    certificate: str = ""
+    conditions: tuple[Condition, ...] = ()
+
+
+class CertificateSigningRequest(KubeObject, frozen=True):
+    """The request for a certificate."""
+
+    resource: ClassVar[Resource] = Resource(
+        "certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests"
+    )
+    spec: SigningSpec = field(default_factory=SigningSpec)
+    status: SigningStatus = field(default_factory=SigningStatus)
+
+
+class User(Record, frozen=True):
+    """The identity behind a token."""
+
+    username: str = ""
+    uid: str = ""
+    groups: tuple[str, ...] = ()
+    extra: dict[str, tuple[str, ...]] = {}
+
+
+class TokenStatus(Record, frozen=True):
+    """The result of a TokenReview."""
+
+    authenticated: bool = False
+    audiences: tuple[str, ...] = ()
+    user: User = field(default_factory=User)
+
+
+class TokenReview(KubeObject, frozen=True):
+    """The question to whom a token belongs. It is only created, and the response has the answer."""
+
+    resource: ClassVar[Resource] = Resource("authentication.k8s.io/v1", "TokenReview", "tokenreviews")
+    status: TokenStatus = field(default_factory=TokenStatus)
+
+
+class AccessStatus(Record, frozen=True):
+    """The result of a SubjectAccessReview."""
+
+    allowed: bool = False
+
+
+class SubjectAccessReview(KubeObject, frozen=True):
+    """The question whether a user has a permission. It is only created, and the response has the answer."""
+
+    resource: ClassVar[Resource] = Resource("authorization.k8s.io/v1", "SubjectAccessReview", "subjectaccessreviews")
+    status: AccessStatus = field(default_factory=AccessStatus)

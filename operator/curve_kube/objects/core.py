@@ -1,0 +1,140 @@
+"""Nodes, namespaces, Secrets, ConfigMaps, Services, events and Leases."""
+
+from __future__ import annotations
+
+import base64
+from typing import ClassVar
+
+from msgspec import field
+
+from curve_kube.objects.meta import Condition, KubeObject, ObjectReference, Record, Resource, is_true
+
+
+class Taint(Record, frozen=True):
+    """A mark that keeps pods off a node."""
+
+    key: str = ""
+    value: str = ""
+    effect: str = ""
+
+
+class NodeSpec(Record, frozen=True):
+    """The spec of a node."""
+
+    unschedulable: bool = False
+    taints: tuple[Taint, ...] = ()
+
+
+class NodeInfo(Record, frozen=True):
+    """The software of a node."""
+
+    kernel_version: str = ""
+
+
+class NodeStatus(Record, frozen=True):
+    """The status of a node. `volumes_in_use` are those that its kubelet has mounted."""
+
+    conditions: tuple[Condition, ...] = ()
+    node_info: NodeInfo = field(default_factory=NodeInfo)
+    volumes_in_use: tuple[str, ...] = ()
+
+
+class Node(KubeObject, frozen=True):
+    """A node."""
+
+    resource: ClassVar[Resource] = Resource("v1", "Node", "nodes")
+    spec: NodeSpec = field(default_factory=NodeSpec)
+    status: NodeStatus = field(default_factory=NodeStatus)
+
+    @property
+    def is_ready(self) -> bool:
+        return is_true(self.status.conditions, "Ready")
+
+
+class Namespace(KubeObject, frozen=True):
+    """A namespace."""
+
+    resource: ClassVar[Resource] = Resource("v1", "Namespace", "namespaces")
+
+
+class Secret(KubeObject, frozen=True):
+    """A Secret. The values of `data` are in base64."""
+
+    resource: ClassVar[Resource] = Resource("v1", "Secret", "secrets")
+    data: dict[str, str] = {}
+
+    def value(self, key: str) -> bytes:
+        """Return the decoded value of a key, or empty bytes if it is missing or not valid base64."""
+        try:
+            return base64.b64decode(self.data.get(key, ""), validate=True)
+        except ValueError:
+            return b""
+
+
+class ConfigMap(KubeObject, frozen=True):
+    """A ConfigMap."""
+
+    resource: ClassVar[Resource] = Resource("v1", "ConfigMap", "configmaps")
+    data: dict[str, str] = {}
+
+
+class ServiceSpec(Record, frozen=True):
+    """The spec of a Service."""
+
+    cluster_ip: str = field(default="", name="clusterIP")
+
+
+class Service(KubeObject, frozen=True):
+    """A Service."""
+
+    resource: ClassVar[Resource] = Resource("v1", "Service", "services")
+    spec: ServiceSpec = field(default_factory=ServiceSpec)
+
+
+class QuotaStatus(Record, frozen=True):
+    """The limits of a ResourceQuota and their use, as quantities by the name of the resource."""
+
+    hard: dict[str, str] = {}
+    used: dict[str, str] = {}
+
+
+class ResourceQuota(KubeObject, frozen=True):
+    """The limits of a namespace."""
+
+    resource: ClassVar[Resource] = Resource("v1", "ResourceQuota", "resourcequotas")
+    status: QuotaStatus = field(default_factory=QuotaStatus)
+
+
+class EventSeries(Record, frozen=True):
+    """The repetitions of an event."""
+
+    last_observed_time: str = ""
+
+
+class Event(KubeObject, frozen=True):
+    """An event. Which of its times is set depends on the version of the API that its writer has used."""
+
+    resource: ClassVar[Resource] = Resource("v1", "Event", "events")
+    involved_object: ObjectReference = field(default_factory=ObjectReference)
+    type: str = ""
+    reason: str = ""
+    message: str = ""
+    last_timestamp: str | None = None
+    event_time: str | None = None
+    series: EventSeries = field(default_factory=EventSeries)
+
+
+class LeaseSpec(Record, frozen=True):
+    """Who holds a Lease, and when they last renewed it."""
+
+    holder_identity: str = ""
+    lease_duration_seconds: int = 0
+    lease_transitions: int = 0
+    renew_time: str = ""
+
+
+class Lease(KubeObject, frozen=True):
+    """The Lease of a leader election, or the heartbeat of a kubelet."""
+
+    resource: ClassVar[Resource] = Resource("coordination.k8s.io/v1", "Lease", "leases")
+    spec: LeaseSpec = field(default_factory=LeaseSpec)

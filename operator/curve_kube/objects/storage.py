@@ -1,0 +1,167 @@
+"""PVCs, PersistentVolumes, their classes, drivers and attachments."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from msgspec import field
+
+from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, ObjectReference, Record, Resource
+
+_API: Final = "storage.k8s.io/v1"
+
+
+class StorageAmount(Record, frozen=True):
+    """A size as a Kubernetes quantity, such as "10Gi"."""
+
+    storage: str = ""
+
+
+class ClaimResources(Record, frozen=True):
+    """The size that a PVC asks for."""
+
+    requests: StorageAmount = field(default_factory=StorageAmount)
+
+
+class ClaimSpec(Record, frozen=True):
+    """The spec of a PVC.
+
+    Attributes:
+        storage_class_name: None asks for the default class, and "" for a volume without a class.
+        volume_name: A tenant can set any name. Only the volume's `claim_ref` proves that it belongs to the PVC.
+    """
+
+    access_modes: tuple[str, ...] = ()
+    storage_class_name: str | None = None
+    volume_attributes_class_name: str = ""
+    volume_mode: str = "Filesystem"
+    volume_name: str = ""
+    resources: ClaimResources = field(default_factory=ClaimResources)
+    selector: LabelSelector | None = None
+    data_source: ObjectReference | None = None
+    data_source_ref: ObjectReference | None = None
+
+
+class ClaimStatus(Record, frozen=True):
+    """The status of a PVC."""
+
+    phase: str = ""
+    capacity: StorageAmount = field(default_factory=StorageAmount)
+    conditions: tuple[Condition, ...] = ()
+
+
+class PersistentVolumeClaim(KubeObject, frozen=True):
+    """A PVC."""
+
+    resource: ClassVar[Resource] = Resource("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+    spec: ClaimSpec = field(default_factory=ClaimSpec)
+    status: ClaimStatus = field(default_factory=ClaimStatus)
+
+
+class CsiSource(Record, frozen=True):
+    """The driver of a PersistentVolume, and the ID that the driver has given to the volume."""
+
+    driver: str = ""
+    volume_handle: str = ""
+    fs_type: str = ""
+    volume_attributes: dict[str, str] = {}
+
+
+class VolumeSpec(Record, frozen=True):
+    """The spec of a PersistentVolume. `claim_ref` remains after its PVC has been deleted."""
+
+    csi: CsiSource | None = None
+    claim_ref: ObjectReference | None = None
+    capacity: StorageAmount = field(default_factory=StorageAmount)
+    access_modes: tuple[str, ...] = ()
+    storage_class_name: str = ""
+    volume_mode: str = "Filesystem"
+    persistent_volume_reclaim_policy: str = ""
+
+
+class VolumeStatus(Record, frozen=True):
+    """The status of a PersistentVolume."""
+
+    phase: str = ""
+
+
+class PersistentVolume(KubeObject, frozen=True):
+    """A PersistentVolume."""
+
+    resource: ClassVar[Resource] = Resource("v1", "PersistentVolume", "persistentvolumes")
+    spec: VolumeSpec = field(default_factory=VolumeSpec)
+    status: VolumeStatus = field(default_factory=VolumeStatus)
+
+    @property
+    def driver(self) -> str:
+        """The name of the volume's CSI driver, or "" if it has none."""
+        return self.spec.csi.driver if self.spec.csi else ""
+
+    @property
+    def handle(self) -> str:
+        """The volume's CSI ID, or "" if it has no CSI driver."""
+        return self.spec.csi.volume_handle if self.spec.csi else ""
+
+
+class StorageClass(KubeObject, frozen=True):
+    """A StorageClass."""
+
+    resource: ClassVar[Resource] = Resource(_API, "StorageClass", "storageclasses")
+    provisioner: str = ""
+    parameters: dict[str, str] = {}
+    reclaim_policy: str = ""
+    volume_binding_mode: str = ""
+
+    @property
+    def waits_for_consumer(self) -> bool:
+        """Whether a PVC of this class gets its volume only when a pod uses it."""
+        return self.volume_binding_mode == "WaitForFirstConsumer"
+
+
+class VolumeAttributesClass(KubeObject, frozen=True):
+    """A set of parameters that can be changed on an existing volume."""
+
+    resource: ClassVar[Resource] = Resource(_API, "VolumeAttributesClass", "volumeattributesclasses")
+    driver_name: str = ""
+
+
+class CSIDriver(KubeObject, frozen=True):
+    """The registration of a CSI driver."""
+
+    resource: ClassVar[Resource] = Resource(_API, "CSIDriver", "csidrivers")
+
+
+class AttachmentSource(Record, frozen=True):
+    """The volume of a VolumeAttachment."""
+
+    persistent_volume_name: str = ""
+
+
+class AttachmentSpec(Record, frozen=True):
+    """The spec of a VolumeAttachment."""
+
+    node_name: str = ""
+    source: AttachmentSource = field(default_factory=AttachmentSource)
+
+
+class DriverError(Record, frozen=True):
+    """The latest error that a CSI driver has returned for an object."""
+
+    message: str = ""
+
+
+class AttachmentStatus(Record, frozen=True):
+    """The status of a VolumeAttachment. `attachment_metadata` is the driver's publish context."""
+
+    attached: bool = False
+    attachment_metadata: dict[str, str] = {}
+    attach_error: DriverError = field(default_factory=DriverError)
+    detach_error: DriverError = field(default_factory=DriverError)
+
+
+class VolumeAttachment(KubeObject, frozen=True):
+    """The request to attach a volume to a node."""
+
+    resource: ClassVar[Resource] = Resource(_API, "VolumeAttachment", "volumeattachments")
+    spec: AttachmentSpec = field(default_factory=AttachmentSpec)
+    status: AttachmentStatus = field(default_factory=AttachmentStatus)
