@@ -42,8 +42,8 @@ class VolumeHostState(Sample):
 
     _VOLUME = VolumeState(
         volume_id=7, path="/v", epoch=2, backend=Backend.LOOP, read_only=True, phase=Phase.ATTACHED, size=GiB,
-        sector_bytes=512, generation=3, takeovers=4, fenced=True, shared=True, loop_number=5, loop_sequence=6,
-        connection=8,
+        properties={"sectorSize": "512"}, generation=3, takeovers=4, fenced=True, shared=True, loop_number=5,
+        loop_sequence=6, connection=8,
     )  # fmt: skip
     _MOUNT = MountState(id=9, filesystem="shared", path="/mnt", read_only=True, served=True, generation=2, takeovers=3)
 

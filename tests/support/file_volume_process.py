@@ -3,11 +3,13 @@
 It takes the arguments of `curve-volume`. The volume with ID N is the file N in a directory. The directory and the
 delay of each read and write are passed in environment variables, which the volume host hands on to its children.
 While the directory contains a file named `unreachable`, writes hang as they do without a network.
+A file named `properties` holds the properties of all volumes as JSON.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from pathlib import Path
 
@@ -29,6 +31,11 @@ def environment(directory: Path, delay: float = 0.0) -> dict[str, str]:
 
 
 class RemoteFileDevice(FileDevice):
+    @property
+    def properties(self) -> dict[str, str]:
+        file = self._path.with_name("properties")
+        return json.loads(file.read_text()) if file.exists() else {}
+
     async def write(self, offset: int, data: memoryview) -> None:
         while os.access(self._path.with_name("unreachable"), os.F_OK):
             await asyncio.sleep(0.1)

@@ -11,8 +11,9 @@ from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
 from curve_storage.client.backups import BackupClient
 from curve_storage.clock import SystemClock
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
-from curve_storage.model import sector_size
+from curve_storage.model import volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
@@ -27,7 +28,7 @@ FILESYSTEM_LABEL = "csi.fstype"
 def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
     """Raise AlreadyExists if an existing volume does not match the request to create it.
 
-    The size, pool, encryption, source and sector size are compared. A size `limit` of 0 means none.
+    The size, pool, encryption, source and properties are compared. A size `limit` of 0 means none.
     """
     source = found.labels.get(SOURCE_LABEL)
     fits = found.size >= wanted.size and (not limit or found.size <= limit) and found.encrypted == wanted.encrypted
@@ -38,9 +39,13 @@ def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: 
             where=wanted.labels[NAME_LABEL],
             todo="Choose another name, or delete that volume first",
         )
-    if not source and (sector := sector_size.parse(found.labels)) != sector_size.parse(wanted.labels):
+    if source:
+        # The volume has the properties of its source, whichever the request names.
+        return
+    present = volume_properties.from_reply(found.properties)
+    if differences := present.describe_differences(volume_properties.parse(wanted.properties)):
         raise AlreadyExists(
-            f"a volume of this name exists with {sector}-byte sectors",
+            f"a volume of this name exists with {' and '.join(differences)}",
             where=wanted.labels[NAME_LABEL],
             todo="Choose another name, or delete that volume first",
         )
@@ -104,6 +109,7 @@ class BlockBackend:
         labels: dict[str, str],
         throttle: mds.Throttle | None = None,
         encrypted: bool = False,
+        properties: VolumeProperties = volume_properties.DEFAULT,
     ) -> mds.CreateVolumeRequest:
         """Build the MDS request that creates the volume which a CSI CreateVolume request calls `name`."""
         return mds.CreateVolumeRequest(
@@ -115,6 +121,7 @@ class BlockBackend:
             throttle=throttle,
             create_parents=True,
             encrypted=encrypted,
+            properties=properties.to_parameters(),
         )
 
     async def create(self, wanted: mds.CreateVolumeRequest, limit: int = 0) -> mds.Volume:

@@ -32,7 +32,7 @@ from curve_storage.errors import (
     PoolFull,
     ResourceExhausted,
 )
-from curve_storage.model import sector_size
+from curve_storage.model import volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
 
@@ -57,15 +57,17 @@ def _published_nodes(volume: mds.Volume) -> list[str]:
     return [each.node for each in volume.shared] or ([volume.attached_node] if volume.attached_node else [])
 
 
-def _check_sector_size(volume: mds.Volume, attributes: Mapping[str, str]) -> None:
-    """Raise FailedPrecondition if a PersistentVolume states another sector size than its volume has."""
-    actual = sector_size.parse(volume.labels)
-    if sector_size.PARAMETER in attributes and (stated := sector_size.parse(attributes)) != actual:
+def _check_properties(volume: mds.Volume, attributes: Mapping[str, str]) -> None:
+    """Raise FailedPrecondition if a PersistentVolume states other properties than its volume has."""
+    actual = volume_properties.from_reply(volume.properties)
+    stated = volume_properties.select(attributes)
+    if differences := actual.describe_differences(actual.with_parameters(stated)):
+        options = " ".join(f"--property {name}={value}" for name, value in sorted(stated.items()))
         raise FailedPrecondition(
-            f"cannot attach the volume: it has {actual}-byte sectors, but its PersistentVolume states {stated}",
+            f"cannot attach the volume: it has {' and '.join(differences)} as its PersistentVolume states",
             where=volume.path,
-            todo="Correct the PersistentVolume. If a restore of the metadata has lost the volume's labels, pass "
-            f"`--label {sector_size.PARAMETER}={stated}` to `curve metadata adopt`",
+            todo="Correct the PersistentVolume. If a restore of the metadata has lost the volume's properties, pass "
+            f"`{options}` to `curve metadata adopt`",
         )
 
 
@@ -106,6 +108,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
             labels=labels,
             throttle=throttle,
             encrypted=class_parameters.encrypted,
+            properties=class_parameters.properties,
         )
         with self._locks.hold(f"name {request.name}", "CreateVolume"):
             if wanted.pool and placement.is_local(pools := await self._backend.pools(), wanted.pool):
@@ -187,7 +190,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                     todo="If a restore of the metadata has skipped copysets, repeat it with them, because they have "
                     "the key. To encrypt a plain volume, clone it into an encrypted class",
                 )
-            _check_sector_size(volume, request.volume_context)
+            _check_properties(volume, request.volume_context)
             if not await self._nodes.exists(request.node_id):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             placement.check_attachment(volume, request.node_id, capability)
@@ -354,6 +357,6 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         return csi.Volume(
             capacity_bytes=volume.size,
             volume_id=str(await self._backend.id_of(volume)),
-            volume_context=sector_size.inherit({PATH: volume.path}, volume.labels),
+            volume_context={PATH: volume.path, **volume.properties},
             accessible_topology=pinned,
         )

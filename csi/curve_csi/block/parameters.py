@@ -11,8 +11,9 @@ from curve_csi.block.capabilities import FILESYSTEMS
 from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
-from curve_storage.model import sector_size, snapshot_space
+from curve_storage.model import snapshot_space, volume_properties
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
+from curve_storage.model.volume_properties import VolumeProperties
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC = "automatic"
@@ -29,7 +30,7 @@ _IMMUTABLE = (
     ENCRYPTED,
     WRITE_OWNERSHIP,
     snapshot_space.PARAMETER,
-    sector_size.PARAMETER,
+    *volume_properties.PARAMETERS,
 )
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
 COPIED = "copied"
@@ -55,6 +56,7 @@ class Parameters:
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
         write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
         labels: The settings that are stored as labels of the volume.
+        properties: Those of a volume that is created empty. Any other volume has the properties of its source.
     """
 
     pool: str = ""
@@ -67,6 +69,7 @@ class Parameters:
     encrypted: bool = False
     limits: IoLimits = field(default_factory=IoLimits)
     labels: dict[str, str] = field(default_factory=dict)
+    properties: VolumeProperties = volume_properties.DEFAULT
 
     def context(self) -> dict[str, str]:
         """Return the parameters that attaching and mounting need, for the volume context."""
@@ -151,5 +154,6 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         write_ownership=write_ownership_of(own),
         encrypted=own.get(ENCRYPTED) == "true",
         limits=io_limits.parse(own, "StorageClass parameters"),
-        labels=sector_size.with_label(snapshot_space.select_label(own), sector_size.parse(own)),
+        labels=snapshot_space.select_label(own),
+        properties=volume_properties.parse(volume_properties.select(own)),
     )

@@ -21,7 +21,6 @@ from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import quotas
-from curve_storage.model import sector_size
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import NOT_PRIMARY, claim_of
 
@@ -132,7 +131,7 @@ class BlockGuard(Guard):
             CREATOR_LABEL: self._backend.driver,
             parameters.PURGE_LABEL: "purge" if is_drill else wanted.on_delete,
             **claim_labels(request.parameters),
-            **sector_size.inherit(wanted.labels, volume.labels),
+            **wanted.labels,
         }
         limits = io_limits.parse_mutable(request.mutable_parameters).applied_to(
             wanted.limits.applied_to(mds.Throttle())

@@ -5,7 +5,7 @@
 - `feature_level`: the features that all daemons of a cluster support.
 - `health_codes`: the health reasons that clients of the MDS treat specially.
 - `pool_names`: the names of pools, including local ones.
-- `sector_size`: the sector size of a volume.
 - `snapshot_space`: the limits on snapshots and on the trash.
 - `standby`: how a replication keeps nodes away from its standby volumes.
+- `volume_properties`: the properties of a volume that follow its data, such as its sector size.
 """

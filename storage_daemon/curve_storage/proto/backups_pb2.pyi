@@ -125,6 +125,26 @@ class Backup(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -148,6 +168,7 @@ class Backup(_message.Message):
     MAX_FILES_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     SOURCE_ENCRYPTED_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A UUID, which is valid in every cluster that uses the same store."""
     name: _builtins.str
@@ -185,6 +206,10 @@ class Backup(_message.Message):
     def error(self) -> Global___Error:
         """Why it failed or, in any other state, why it is waiting."""
 
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Those of its volume; see curve.mds.v1.Volume."""
+
     def __init__(
         self,
         *,
@@ -211,10 +236,11 @@ class Backup(_message.Message):
         max_files: _builtins.int = ...,
         key: _builtins.str = ...,
         source_encrypted: _builtins.bool = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "pool", b"pool", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -561,7 +587,7 @@ class Target(_message.Message):
     """If absent, like the source. An encrypted volume gets a new data key."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Only sectorSize is inherited from the source."""
+        """The source's labels are not inherited. Its properties always are."""
 
     @_builtins.property
     def throttle(self) -> _mds_pb2.Throttle: ...

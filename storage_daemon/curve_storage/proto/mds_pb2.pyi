@@ -229,6 +229,26 @@ class Volume(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
@@ -260,6 +280,7 @@ class Volume(_message.Message):
     RESTORE_FIELD_NUMBER: _builtins.int
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     MASTER_KEY_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -313,6 +334,12 @@ class Volume(_message.Message):
     def restore(self) -> Global___VolumeRestore:
         """Set while part of its data is only in a backup."""
 
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The properties that follow its data, without those that have their defaults, such as {"sectorSize": "512"}.
+        See curve_storage.model.volume_properties. A caller that attaches or copies it must refuse an unknown one.
+        """
+
     def __init__(
         self,
         *,
@@ -347,10 +374,11 @@ class Volume(_message.Message):
         restore: Global___VolumeRestore | None = ...,
         encrypted: _builtins.bool = ...,
         master_key: _builtins.str = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -543,6 +571,26 @@ class CreateVolumeRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PATH_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
@@ -551,6 +599,7 @@ class CreateVolumeRequest(_message.Message):
     THROTTLE_FIELD_NUMBER: _builtins.int
     CREATE_PARENTS_FIELD_NUMBER: _builtins.int
     ENCRYPTED_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     size: _builtins.int
     owner: _builtins.str
@@ -563,6 +612,10 @@ class CreateVolumeRequest(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def throttle(self) -> Global___Throttle: ...
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in Volume. A clone has those of its source instead."""
+
     def __init__(
         self,
         *,
@@ -574,10 +627,11 @@ class CreateVolumeRequest(_message.Message):
         throttle: Global___Throttle | None = ...,
         create_parents: _builtins.bool = ...,
         encrypted: _builtins.bool | None = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "encrypted", b"encrypted", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "create_parents", b"create_parents", "encrypted", b"encrypted", "labels", b"labels", "owner", b"owner", "path", b"path", "pool", b"pool", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "create_parents", b"create_parents", "encrypted", b"encrypted", "labels", b"labels", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
     _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015
@@ -836,25 +890,51 @@ class UpdateVolumeRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     VOLUME_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     @_builtins.property
     def throttle(self) -> Global___Throttle: ...
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Corrects properties that a restore of the metadata has lost. The volume must be unused and have no snapshots."""
+
     def __init__(
         self,
         *,
         volume: Global___VolumeRef | None = ...,
         throttle: Global___Throttle | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["throttle", b"throttle", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "throttle", b"throttle", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "properties", b"properties", "throttle", b"throttle", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

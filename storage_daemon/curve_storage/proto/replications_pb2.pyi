@@ -118,7 +118,7 @@ Global___VolumeSpec: _TypeAlias = VolumeSpec  # noqa: Y015
 
 @_typing.final
 class StandbySpec(_message.Message):
-    """How a standby creates volumes. Their size, sector size and encryption are those of their sources. Nothing else is
+    """How a standby creates volumes. Their size, properties and encryption are those of their sources. Nothing else is
     taken from the other site. Add the labels and I/O limits of single volumes with Namespace.UpdateVolume.
     """
 
@@ -236,6 +236,26 @@ class ReplicatedVolume(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KEY_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
@@ -243,7 +263,7 @@ class ReplicatedVolume(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
     ENCRYPTED_FIELD_NUMBER: _builtins.int
-    SECTOR_SIZE_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     SN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     description: _builtins.str
@@ -255,11 +275,14 @@ class ReplicatedVolume(_message.Message):
     size: _builtins.int
     pool: _builtins.str
     encrypted: _builtins.bool
-    sector_size: _builtins.int
     sn: _builtins.int
     """The number of its snapshot in `last_point`, or 0. A drill clones these snapshots. A standby keeps them for about one
     more interval after the next point, and while a full copy reads them. Clones outlive them, and are not flattened.
     """
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in curve.mds.v1.Volume."""
+
     def __init__(
         self,
         *,
@@ -270,12 +293,12 @@ class ReplicatedVolume(_message.Message):
         size: _builtins.int = ...,
         pool: _builtins.str = ...,
         encrypted: _builtins.bool = ...,
-        sector_size: _builtins.int = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sn: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "key", b"key", "path", b"path", "pool", b"pool", "sector_size", b"sector_size", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "key", b"key", "path", b"path", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,26 @@ class Snapshot(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PropertiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SN_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -63,7 +83,7 @@ class Snapshot(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     WRITTEN_AFTER_FIELD_NUMBER: _builtins.int
     ENCRYPTED_FIELD_NUMBER: _builtins.int
-    SECTOR_SIZE_FIELD_NUMBER: _builtins.int
+    PROPERTIES_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     sn: _builtins.int
     """Never 0. A later snapshot of the same volume has a higher number."""
@@ -86,13 +106,15 @@ class Snapshot(_message.Message):
     written_after: _builtins.int
     """Set by Get only: the bytes per replica written between it and the next snapshot."""
     encrypted: _builtins.bool
-    sector_size: _builtins.int
-    """In bytes."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def dependants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The paths of the volumes that share its data."""
+
+    @_builtins.property
+    def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Those of its volume; see curve.mds.v1.Volume."""
 
     def __init__(
         self,
@@ -113,11 +135,11 @@ class Snapshot(_message.Message):
         owner: _builtins.str = ...,
         written_after: _builtins.int = ...,
         encrypted: _builtins.bool = ...,
-        sector_size: _builtins.int = ...,
+        properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "sector_size", b"sector_size", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.model import sector_size
 from curve_storage.system import mirrored_file
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs
@@ -48,6 +47,7 @@ class VolumeState:
     """The content of a volume's `state.json`. The field names are part of the file format.
 
     Attributes:
+        properties: The volume's properties as the MDS reports them, so that a version that lacks one keeps it.
         generation: The number of the current data process, starting at 1.
         takeovers: How often a data process was replaced after it died.
         shared: Whether other nodes may have the volume attached too.
@@ -60,7 +60,7 @@ class VolumeState:
     read_only: bool
     phase: Phase
     size: int = 0
-    sector_bytes: int = sector_size.DEFAULT_BYTES
+    properties: dict[str, str] = field(default_factory=dict, hash=False)
     generation: int = 0
     takeovers: int = 0
     fenced: bool = False

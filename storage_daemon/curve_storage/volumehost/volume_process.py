@@ -10,7 +10,6 @@ from curve_storage.block.attach.device import BlockDevice, FencedDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
-from curve_storage.model import sector_size
 from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.state import StateStore
@@ -203,7 +202,7 @@ class VolumeProcess(Worker):
             # The block client learns of a rename when it renews its session. A fenced device has no path.
             "path": getattr(device, "path", ""),
             "claim": claims.claim_of(labels) if labels is not None else None,
-            "sector_size": sector_size.parse(labels) if labels is not None else None,
+            "properties": getattr(device, "properties", None),
             "throttled": getattr(device, "throttled_seconds", 0.0),
             "size": device.size if device is not None else self._arguments.size,
             "stalled": device.stall_reason() if device is not None else self._stall_reason,

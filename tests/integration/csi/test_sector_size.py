@@ -13,8 +13,10 @@ import grpc
 import pytest
 
 from curve_csi.proto import csi_pb2 as csi
+from curve_storage.volumehost.state import StateStore
 from tests.integration.csi.block_driver import RAW, SHARED, BlockDriver, call, running
 from tests.integration.volumehost.conftest import until
+from tests.support.volume_properties import without_defaults
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -70,6 +72,23 @@ def test_concurrent_sector_writes_to_encrypted_volume_survive_a_takeover(driver:
             assert fio.wait(120) == 0
 
 
+def test_command_line_sets_every_property(driver: BlockDriver) -> None:
+    parameters = without_defaults().to_parameters()
+    options = [f"--property={name}={value}" for name, value in parameters.items()]
+    driver.curve("volume", "create", "/with-properties", "--size=1Gi", *options)
+    assert driver.curve("volume", "show", "/with-properties")["properties"] == parameters
+
+
+def test_every_property_of_a_class_reaches_the_node(driver: BlockDriver) -> None:
+    parameters = without_defaults().to_parameters()
+    volume = driver.create("with-properties", **parameters)
+    number = driver.curve("volume", "show", volume.volume_context["path"])["id"]
+    with driver.staged(volume, RAW):
+        state = StateStore(driver.layout.host_root / "volumes").load(number)
+        assert state is not None
+        assert state.properties == parameters
+
+
 def test_invalid_and_conflicting_sector_sizes_are_refused(driver: BlockDriver, capfd: Any) -> None:
     with pytest.raises(grpc.RpcError, match="not a valid value for sectorSize"):
         driver.create("refused", sectorSize="1024")
@@ -77,8 +96,8 @@ def test_invalid_and_conflicting_sector_sizes_are_refused(driver: BlockDriver, c
         driver.curve("volume", "create", "/refused", "--size=1Gi", "--sector-size=1024")
     assert "not a valid value for sectorSize" in capfd.readouterr().err
     volume = driver.create("refused")
-    with pytest.raises(grpc.RpcError, match="exists with 4096-byte sectors"):
+    with pytest.raises(grpc.RpcError, match="exists with sectorSize 4096, not 512"):
         driver.create("refused", sectorSize="512")
     volume.volume_context["sectorSize"] = "512"
-    with pytest.raises(grpc.RpcError, match="its PersistentVolume states 512"), driver.staged(volume):
+    with pytest.raises(grpc.RpcError, match="not 512 as its PersistentVolume states"), driver.staged(volume):
         pass

@@ -18,6 +18,7 @@ from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, No
 from curve_storage.mds.snapshots import registry
 from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.view.space_reserve import SpaceReserve
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
@@ -289,9 +290,12 @@ def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted(monkeyp
     monkeypatch.setattr(blocks, "BATCH_BYTES", 64 * KiB)
     with replicating() as (a, b):
         namespace = a.admin.mds.namespace
-        labels = {"sectorSize": "512", "csi.claim": "other/tenant"}
+        labels = {"csi.claim": "other/tenant"}
         b.apply(standby=pb.StandbySpec(directory="/copies", owner="me", labels={"site": "b"}))
-        a.call(namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/new", size=2 * GiB, labels=labels))
+        request = mds_pb2.CreateVolumeRequest(
+            path="/new", size=2 * GiB, labels=labels, properties={"sectorSize": "512"}
+        )
+        a.call(namespace.CreateVolume, request)
         a.apply(0, "data", "log", "new")
         a.call(namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=VolumeRef(path="/data"), size=3 * GiB))
         a.do(a.admin.snapshot("/data@mine"))
@@ -303,7 +307,7 @@ def test_volumes_join_grow_are_trimmed_rolled_back_recreated_and_deleted(monkeyp
         b.wait_for_point(data="a..a", log="a.a.", new="....")
         assert dump(b) == {0: b"a" * BLOCK_SIZE, GiB: b"a" * BLOCK_SIZE, 2 * GiB: large}
         [new] = [each for each in list_volumes(b) if each.path.startswith("/copies/")]
-        assert (new.owner, new.labels["site"], new.labels["sectorSize"]) == ("me", "b", "512")
+        assert (new.owner, new.labels["site"], new.properties["sectorSize"]) == ("me", "b", "512")
         assert "csi.claim" not in new.labels
 
         a.do(a.admin.rollback("/data@mine"))
@@ -591,7 +595,7 @@ def test_forged_offer_in_a_plain_store_touches_no_other_volume() -> None:
         state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
         forged = format.OfferedVolume(
             uid=f"{victim.id:016x}", key="/victim", description="", size=2 * GiB, pool="../x", encrypted=False,
-            sector_size=4096, is_full=True, has_changes=True,
+            properties=VolumeProperties(), is_full=True, has_changes=True,
         )  # fmt: skip
         offer = format.Offer(point=format.PointId(999, state.id, "0" * 8), base=None, volumes=(forged,))
         a.store.objects[path] = format.seal(replace(state, offer=offer), path, Sealer())

@@ -370,14 +370,14 @@ def test_random_life_of_a_cloned_volume_with_small_sectors(seed: int) -> None:
 
     with sites(encrypted=seed == 1, pool_files=120) as (a, b):
         a.do(a.admin.create("/source", "ssss"))
-        request = mds_pb2.UpdateVolumeRequest(volume=VolumeRef(path="/source"), labels={"sectorSize": "512"})
+        request = mds_pb2.UpdateVolumeRequest(volume=VolumeRef(path="/source"), properties={"sectorSize": "512"})
         a.call(a.admin.mds.namespace.UpdateVolume, request)
         a.do(a.admin.clone("/source", "/data"))
         a.do(a.admin.snapshot("/data@mine"))
         b.apply(pb.ROLE_STANDBY, interval_seconds=2)
         a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=2)
         b.wait_for_point(data="ssss")
-        assert b.status().volumes[0].sector_size == 512
+        assert dict(b.status().volumes[0].properties) == {"sectorSize": "512"}
         for _ in range(10):
             change(a)
             if rng.random() < 0.5:

@@ -116,6 +116,11 @@ class SharedVolume:
         return dict(self._volume.labels) if self._session is None else self._session.labels
 
     @property
+    def properties(self) -> dict[str, str]:
+        """The volume's properties, as the MDS reports them. See `model.volume_properties`."""
+        return dict(self._volume.properties)
+
+    @property
     def throttled_seconds(self) -> float:
         return 0.0 if self._session is None else self._session.throttled_seconds
 

@@ -150,6 +150,11 @@ class BlockVolume:
         return dict(self._session.volume.labels)
 
     @property
+    def properties(self) -> dict[str, str]:
+        """The volume's properties, as the MDS reports them. See `model.volume_properties`."""
+        return dict(self._session.volume.properties)
+
+    @property
     def data_key(self) -> bytes:
         """The secret key of the volume's data, or nothing if it is not encrypted."""
         return b"" if self._cipher is None else self._cipher.key

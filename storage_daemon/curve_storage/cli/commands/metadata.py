@@ -21,7 +21,7 @@ from curve_storage.cli.commands.filesystem import (
     run_on_cluster,
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
-from curve_storage.cli.commands.volume import parse_labels
+from curve_storage.cli.commands.volume import PropertyOption, parse_labels, parse_properties
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
 from curve_storage.client import metadata_backup
@@ -246,12 +246,14 @@ def adopt(
     path: Annotated[str, typer.Argument(metavar="PATH", help="The path to give the volume.")],
     volume_size: Annotated[str, typer.Option("--size", help="Its original size. Default: up to its last data.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
+    properties: PropertyOption = None,
     config: ConfigOption = None,
 ) -> None:
-    """Set the path, size and labels of a volume that a restore has found."""
+    """Set the path, size, labels and properties of a volume that a restore has found."""
     volume = mds_pb2.VolumeRef(id=number)
     wanted = parse_size(volume_size) if volume_size else 0
     labels = parse_labels(label or [])
+    parameters = parse_properties(properties or [])
 
     async def work(cluster: Cluster) -> None:
         namespace = cluster.mds.namespace
@@ -266,7 +268,7 @@ def adopt(
         extended = (await namespace.ExtendVolume(mds_pb2.ExtendVolumeRequest(volume=volume, size=wanted))).volume
         if 0 < wanted < extended.size:
             _print_progress(f"note: the volume is already larger than --size, and keeps its {size(extended.size)}")
-        await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels))
+        await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels, properties=parameters))
         await cluster.mds.metadata.Accept(pb.AcceptRequest(ids=[number], kind="volume_found"))
 
     run_on_cluster(config, work)

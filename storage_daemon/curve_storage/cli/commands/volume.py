@@ -9,7 +9,7 @@ import typer
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
-from curve_storage.model import sector_size
+from curve_storage.model import volume_properties
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
@@ -21,6 +21,13 @@ PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Absolute path
 EncryptedOption = Annotated[
     bool | None,
     typer.Option("--encrypted/--plain", help="Whether the new volume is encrypted. Default: like the source."),
+]
+PropertyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--property",
+        help=f"A NAME=VALUE property ({', '.join(volume_properties.PARAMETERS)}); may be repeated.",
+    ),
 ]
 
 COLUMNS = (
@@ -66,6 +73,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
     limit_words = [f"{limits['iops']} IOPS"] if limits["iops"] else []
     if limits["bytes_per_second"]:
         limit_words.append(f"{format_size(limits['bytes_per_second'])}/s")
+    properties = volume_properties.DEFAULT.to_all_parameters() | data["properties"]
     show_fields(
         data,
         (
@@ -73,7 +81,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("id", str(data["id"])),
             ("kind", "directory" if data["directory"] else "volume"),
             ("size", "" if data["directory"] else f"{size(data['size'])} ({data['size']} bytes)"),
-            ("sector size", "" if data["directory"] else f"{sector_size.parse(data['labels'])} bytes"),
+            ("properties", "" if data["directory"] else ", ".join(f"{k}={v}" for k, v in properties.items())),
             ("allocated", _space(data, "allocated")),
             ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if data["sn"] else ""),
             ("charged", _space(data, "charged")),
@@ -112,6 +120,16 @@ def parse_labels(labels: list[str]) -> dict[str, str]:
     return found
 
 
+def parse_properties(arguments: list[str]) -> dict[str, str]:
+    """Parse NAME=VALUE arguments into a dict. Raise InvalidArgument unless each is a valid property of volumes."""
+    parameters = {}
+    for argument in arguments:
+        name, _, value = argument.partition("=")
+        parameters[name] = value
+    volume_properties.parse(parameters)
+    return parameters
+
+
 def _throttle(iops: int, rate: str) -> mds_pb2.Throttle:
     if iops < 0:
         raise InvalidArgument(
@@ -131,18 +149,22 @@ def create(
     bandwidth: Annotated[str, typer.Option(help="Limit on bytes per second, such as 100Mi.")] = "",
     encrypted: Annotated[bool, typer.Option("--encrypted", help="Encrypt its data. The MDS needs a keyring.")] = False,
     sector: Annotated[int | None, typer.Option("--sector-size", help="512 or 4096 bytes. Default: 4096.")] = None,
+    properties: PropertyOption = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Create a thin-provisioned volume. Disk space is allocated when it is first written."""
-    labels = parse_labels(label or [])
+    parameters = parse_properties(properties or [])
+    if sector is not None:
+        parameters["sectorSize"] = str(sector)
     request = mds_pb2.CreateVolumeRequest(
         path=path,
         size=parse_size(size),
         owner=owner,
         pool=pool,
-        labels=labels if sector is None else sector_size.with_label(labels, sector),
+        labels=parse_labels(label or []),
+        properties=parameters,
         throttle=_throttle(iops, bandwidth),
         create_parents=parents,
         encrypted=encrypted,

@@ -55,6 +55,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         allocated=context.tables.allocated(entry.id),
         space=_volume_space(context, entry),
         labels=entry.labels,
+        properties=entry.properties.to_parameters(),
         throttle=pb.Throttle(iops=entry.iops, bytes_per_second=entry.bytes_per_second),
         original_path=entry.original_path if entry.parent == TRASH_ID else "",
         deleted_ms=entry.deleted_ms,

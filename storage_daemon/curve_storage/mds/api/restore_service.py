@@ -13,6 +13,7 @@ from curve_storage.mds.api.base import Context, Leadership, Service, calling_nod
 from curve_storage.mds.state.records import PendingRestore
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import check_node
+from curve_storage.model import volume_properties
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import backups_pb2_grpc, mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
@@ -56,6 +57,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 create_parents=True,
                 restore=PendingRestore(request.task, request.backup, request.segments),
                 encrypted=volume.encrypted,
+                properties=volume_properties.parse(volume.properties),
             )
             entry = await term.run(creation)
         await record_facts(term, [entry.id], context)

@@ -13,7 +13,6 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
-from curve_storage.model import sector_size
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.proto import snapshots_pb2_grpc as rpc
@@ -59,7 +58,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
         volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,
         encrypted=entry.data_key is not None,
-        sector_size=sector_size.parse(entry.labels),
+        properties=entry.properties.to_parameters(),
         written_after=sum(size for birth, size in (layers or {}).items() if snapshot.sn < birth <= following),
     )
 

@@ -14,6 +14,7 @@ from curve_storage.mds.api.base import Context, Service, calling_node, record_fa
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
+from curve_storage.model import volume_properties
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
 from curve_storage.rpc import caller_identity
@@ -61,6 +62,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 bytes_per_second=request.throttle.bytes_per_second,
                 create_parents=request.create_parents,
                 encrypted=request.encrypted,
+                properties=volume_properties.parse(request.properties),
             ),
         )
 
@@ -134,7 +136,11 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return await self._entry(
             context,
             lambda term: term.namespace.update(
-                request.volume.path, request.volume.id, throttle=throttle, labels=dict(request.labels)
+                request.volume.path,
+                request.volume.id,
+                throttle=throttle,
+                labels=dict(request.labels),
+                properties=request.properties,
             ),
         )
 

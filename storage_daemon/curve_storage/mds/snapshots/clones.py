@@ -42,7 +42,7 @@ from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace, check_pool_suits
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.model import sector_size, standby
+from curve_storage.model import standby
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import format_quantity, format_size
 from curve_storage.wire.messages import MessageType, group_id
@@ -153,7 +153,6 @@ class Clones:
                 todo="Make a full copy instead",
             )
         names = paths.split_new(target.path)
-        labels = sector_size.inherit(target.labels, source.labels)
         inherited = context.ledger.inheritance(volume, (snapshot or source).size)
         with context.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
@@ -166,7 +165,7 @@ class Clones:
             await self._facts.record(volume, timeout)
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
-                size=size, pool=source.pool, labels=labels, iops=target.iops,
+                size=size, pool=source.pool, labels=target.labels, properties=source.properties, iops=target.iops,
                 bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin, data_key=source.data_key,
             )  # fmt: skip
             entry = await self._with_pending_clone(entry, snapshot)

@@ -20,8 +20,10 @@ import msgspec
 
 from curve_storage.crypto.encryption import WrappedKey
 from curve_storage.errors import Corruption, NewerVersion
+from curve_storage.model import volume_properties
 from curve_storage.model.feature_level import OLDEST
 from curve_storage.model.pool_names import is_local_pool, machine_of
+from curve_storage.model.volume_properties import VolumeProperties
 
 ROOT_ID = 1
 TRASH_ID = 2
@@ -136,6 +138,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
         data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
+        properties: What follows its data into every copy. Its snapshots have the same, and so do not store them.
     """
 
     id: int
@@ -174,6 +177,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     pending_restore: PendingRestore | None = None
     data_key: WrappedKey | None = None
     key_version: int = 0
+    properties: VolumeProperties = volume_properties.DEFAULT
 
     @property
     def nodes(self) -> list[str]:
@@ -700,6 +704,7 @@ def decode(key: str, value: bytes) -> EtcdRecord:
             every = msgspec.msgpack.decode(body)
             record = msgspec.structs.replace(record, newer={k: v for k, v in every.items() if k not in known})
     except msgspec.MsgspecError as error:
+        volume_properties.raise_if_newer(error, key)
         raise corrupt(str(error)) from error
     if record.key != key:
         raise corrupt(f"the record is stored under the wrong etcd key; it belongs to the key {record.key}")

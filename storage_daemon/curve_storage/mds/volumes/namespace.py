@@ -6,6 +6,8 @@ its preconditions again, and commits a single transaction.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from curve_storage.errors import (
@@ -22,8 +24,9 @@ from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.model import sector_size, snapshot_space, standby
+from curve_storage.model import snapshot_space, standby, volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.objectstore.api import VOLUME_LABEL
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
@@ -150,12 +153,13 @@ class Namespace:
         create_parents: bool = False,
         restore: PendingRestore | None = None,
         encrypted: bool = False,
+        properties: VolumeProperties = volume_properties.DEFAULT,
     ) -> EntryRecord:
         names = paths.split_new(path)
         pool = pool or DEFAULT_POOL
         paths.check_size(size, self._context.config, where=path)
         snapshot_space.select_label(labels or {})
-        sector = sector_size.parse(labels or {})
+        properties.check_level(self._context.tables.level, path)
         check_pool_suits(pool, labels or {}, path)
         parent = await self.resolve_parent(names, create_parents, owner)
         async with self._context.directories.hold(parent.id):
@@ -167,7 +171,7 @@ class Namespace:
                         "cannot create the volume: another one has this path", where=path, todo="Choose another path"
                     )
                 return self._check_matches(
-                    existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted, sector=sector
+                    existing, path, size=size, owner=owner, pool=pool, encrypted=encrypted, properties=properties
                 )
             keys = self._context.master_keys
             rng = self._context.rng
@@ -186,6 +190,7 @@ class Namespace:
                     bytes_per_second=bytes_per_second,
                     pending_restore=restore,
                     data_key=data_key,
+                    properties=properties,
                 )
                 await self._context.state.commit(entry)
                 return entry
@@ -253,7 +258,15 @@ class Namespace:
             )
 
     def _check_matches(
-        self, existing: EntryRecord, path: str, *, size: int, owner: str, pool: str, encrypted: bool, sector: int
+        self,
+        existing: EntryRecord,
+        path: str,
+        *,
+        size: int,
+        owner: str,
+        pool: str,
+        encrypted: bool,
+        properties: VolumeProperties,
     ) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
@@ -267,11 +280,11 @@ class Namespace:
                 ("owner", existing.owner or "(none)", owner or "(none)"),
                 ("pool", existing.pool, pool),
                 ("encryption", "on" if existing.data_key else "off", "on" if encrypted else "off"),
-                ("sector size", sector_size.parse(existing.labels), sector),
                 ("source", existing.origin.name if existing.origin else "(none)", "(none)"),
             )
             if have != want
         ]
+        differs += existing.properties.describe_differences(properties)
         if differs:
             raise AlreadyExists(
                 f"a volume already exists at this path with {' and '.join(differs)}",
@@ -495,24 +508,48 @@ class Namespace:
             return changed
 
     async def update(
-        self, path: str, entry_id: int, *, throttle: tuple[int, int] | None, labels: dict[str, str]
+        self,
+        path: str,
+        entry_id: int,
+        *,
+        throttle: tuple[int, int] | None,
+        labels: dict[str, str],
+        properties: Mapping[str, str] | None = None,
     ) -> EntryRecord:
         """Set a volume's (IOPS, bytes per second) limits and merge `labels` into its labels.
 
-        A label with an empty value is removed.
+        A label with an empty value is removed. `properties` names the properties to correct, which is needed only if a
+        restore of the metadata has lost them.
         """
         entry = self.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
             snapshot_space.select_label(merged)
-            sector_size.parse(merged)
+            corrected = entry.properties.with_parameters(properties or {})
+            if corrected != entry.properties:
+                self._check_may_correct(entry, corrected)
             check_pool_suits(entry.pool, merged, self._context.tables.path(entry))
             iops, rate = throttle if throttle is not None else (entry.iops, entry.bytes_per_second)
-            changed = msgspec.structs.replace(entry, labels=merged, iops=iops, bytes_per_second=rate)
+            changed = msgspec.structs.replace(
+                entry, labels=merged, iops=iops, bytes_per_second=rate, properties=corrected
+            )
             if changed != entry:
                 await self._context.state.commit(changed)
             return changed
+
+    def _check_may_correct(self, entry: EntryRecord, properties: VolumeProperties) -> None:
+        """Raise an error if a snapshot, a node or a writer relies on the volume's present properties."""
+        tables = self._context.tables
+        where = tables.path(entry)
+        properties.check_level(tables.level, where)
+        if tables.count_snapshots(entry.id):
+            raise FailedPrecondition(
+                "cannot change the properties of the volume: its snapshots were taken with the present ones",
+                where=where,
+                todo="Delete its snapshots first",
+            )
+        self.check_unused(entry, where)
 
     def _reload(self, entry: EntryRecord) -> EntryRecord:
         """Reload the entry after acquiring its lock, and fail if it was removed or moved in the meantime."""

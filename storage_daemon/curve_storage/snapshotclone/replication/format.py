@@ -12,6 +12,7 @@ from msgspec import Meta
 from curve_storage.client.replications import MAX_DESCRIPTION_BYTES, MAX_GROUP_DESCRIPTION_BYTES, MAX_VOLUMES
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.snapshotclone.store.format import compress, decode, decompress
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
@@ -75,7 +76,7 @@ class OfferedVolume(msgspec.Struct, frozen=True, kw_only=True):
     size: Aligned
     pool: Name
     encrypted: bool
-    sector_size: Literal[512, 4096]
+    properties: VolumeProperties
     is_full: bool
     has_changes: bool
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from curve_storage.model import sector_size
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication import decide
 from curve_storage.snapshotclone.replication.runner import Runner
@@ -61,7 +60,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
                 size=volume.size,
                 pool=volume.pool,
                 encrypted=volume.encrypted,
-                sector_size=sector_size.parse(volume.labels),
+                properties=volume.properties,
                 sn=numbers.get(volume.id, 0),
             )
         for each in local.diverged:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NotFound
+from curve_storage.model import volume_properties
 from curve_storage.proto.snapshots_pb2 import Snapshot
 from curve_storage.snapshotclone.replication import blocks, format
 from curve_storage.snapshotclone.replication.bucket import Bucket
@@ -94,7 +95,7 @@ class Transfer:
                 size=snapshot.size,
                 pool=snapshot.pool,
                 encrypted=snapshot.encrypted,
-                sector_size=512 if snapshot.sector_size == 512 else 4096,
+                properties=volume_properties.from_reply(snapshot.properties),
                 is_full=not base_sn,
                 has_changes=await self._upload(offer_id, uid, snapshot, base_sn, start or 0, intact),
             )

@@ -30,7 +30,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import FailedPrecondition, NoSpace, NotFound, Unavailable
-from curve_storage.model import sector_size, standby
+from curve_storage.model import standby, volume_properties
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.model.standby import POINT_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
@@ -418,6 +418,12 @@ class LocalVolumes:
                 where=volume.path,
                 todo=f"Delete replication {self.name} at this site, and create it again",
             )
+        if differences := volume_properties.from_reply(volume.properties).describe_differences(offered.properties):
+            raise FailedPrecondition(
+                f"cannot write the data of the other site's volume to this one: it has {' and '.join(differences)}",
+                where=volume.path,
+                todo=f"Delete replication {self.name} at this site, and create it again",
+            )
         if volume.size < offered.size:
             request = mds_pb2.ExtendVolumeRequest(volume=VolumeRef(id=volume.id), size=offered.size)
             await self._mds.namespace.ExtendVolume(request)
@@ -436,7 +442,8 @@ class LocalVolumes:
             size=offered.size,
             owner=settings.owner,
             pool=settings.pool or (offered.pool if has_pool and not is_local_pool(offered.pool) else ""),
-            labels=sector_size.with_label(settings.labels, offered.sector_size),
+            labels=settings.labels,
+            properties=offered.properties.to_parameters(),
             encrypted=offered.encrypted,
             create_parents=True,
         )

@@ -12,7 +12,6 @@ import msgspec
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
-from curve_storage.model import sector_size
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.telemetry import logs
 
@@ -113,11 +112,6 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def encrypts_target(self) -> bool:
         return self.source.source_encrypted if self.target.encrypted is None else self.target.encrypted
-
-    @property
-    def target_labels(self) -> dict[str, str]:
-        """The labels of the new volume: those that were requested, with the sector size of the source."""
-        return sector_size.inherit(self.target.labels, self.source.volume_labels)
 
     @property
     def is_cancellable(self) -> bool:

@@ -81,7 +81,8 @@ async def create(run: TaskRun) -> None:
         size=max(target.size, task.source.size),
         owner=target.owner,
         pool=target.pool,
-        labels=task.target_labels,
+        labels=target.labels,
+        properties=task.source.properties.to_parameters(),
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )

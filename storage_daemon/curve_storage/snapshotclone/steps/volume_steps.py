@@ -74,6 +74,7 @@ async def create(run: TaskRun) -> None:
         owner=target.owner,
         pool=target.pool,
         encrypted=task.encrypts_target,
+        properties=task.source.properties.to_parameters(),
         create_parents=True,
     )
     try:
@@ -206,7 +207,7 @@ async def publish(run: TaskRun) -> None:
         await _fence_and_release(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
         await namespace.UpdateVolume(
-            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=run.task.target_labels)
+            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
         )
         if target.replaces:
             await run.context.table.confirm_leadership()

@@ -25,7 +25,9 @@ from curve_storage.crypto.encryption import CHECKSUM_BYTES, Cipher, Sealer
 from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import Number
+from curve_storage.model import volume_properties
 from curve_storage.model.backup_series import series_for
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
 
 T = TypeVar("T")
@@ -78,6 +80,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     max_files: Number = 0
     key: str = ""
     source_encrypted: bool = False
+    properties: VolumeProperties = volume_properties.DEFAULT
 
 
 class Content(IntEnum):
@@ -457,10 +460,11 @@ def _sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[byt
 
 
 def decode(data: bytes, kind: type[T]) -> T:
-    """Decode MessagePack from the store. Raise Corruption unless it is a valid `kind`."""
+    """Decode MessagePack from the store. Raise Corruption or NewerVersion unless it is a valid `kind`."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        volume_properties.raise_if_newer(error)
         raise Corruption(f"the stored data cannot be decoded ({printable(str(error))[:200]})") from error
 
 

@@ -12,7 +12,17 @@ from curve_storage.client.backups import name_tag
 from curve_storage.errors import CurveError
 from curve_storage.snapshotclone.store.format import BackupHeader, series_of, with_tag
 
-_SHARED_FIELDS = ("cluster_id", "volume_path", "owner", "pool", "filesystem", "key", "labels", "volume_labels")
+_SHARED_FIELDS = (
+    "cluster_id",
+    "volume_path",
+    "owner",
+    "pool",
+    "filesystem",
+    "key",
+    "labels",
+    "volume_labels",
+    "properties",
+)
 
 
 def without_traceback(error: CurveError) -> CurveError:

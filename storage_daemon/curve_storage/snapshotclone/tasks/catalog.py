@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -191,7 +192,7 @@ class Catalog:
     def describe(self, task: Task) -> pb.Backup:
         """Return the backup that a task creates or deletes."""
         return pb.Backup(
-            **asdict(task.source),
+            **_message_fields(task.source),
             state=_backup_state(task),
             percent=task.percent,
             error=error_message(self._runner.get_error(task)),
@@ -258,7 +259,12 @@ def _abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestB
     return latest
 
 
+def _message_fields(header: BackupHeader) -> dict[str, Any]:
+    """Return the fields of a `Backup` message that come from the backup's description."""
+    return asdict(header) | {"properties": header.properties.to_parameters()}
+
+
 def _describe_stored(backup_id: str, stored: BackupHeader | CurveError) -> pb.Backup:
     if isinstance(stored, CurveError):
         return pb.Backup(id=backup_id, state=pb.STATE_FAILED, error=error_message(TaskError.of(stored)))
-    return pb.Backup(**asdict(stored), state=pb.STATE_DONE, percent=100)
+    return pb.Backup(**_message_fields(stored), state=pb.STATE_DONE, percent=100)

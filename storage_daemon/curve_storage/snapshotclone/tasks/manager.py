@@ -25,7 +25,7 @@ from curve_storage.errors import (
     OutOfRange,
     Unavailable,
 )
-from curve_storage.model import sector_size
+from curve_storage.model import volume_properties
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
@@ -250,8 +250,7 @@ class Manager:
             if snapshot is None:
                 raise
             # A snapshot can outlive its volume.
-            labels = sector_size.with_label({}, snapshot.sector_size or sector_size.DEFAULT_BYTES)
-            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms, labels=labels)
+            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms)
         if volume.directory:
             raise InvalidArgument("this is a directory", where=volume.path, todo="Give the path of a volume")
         header = BackupHeader(
@@ -266,6 +265,7 @@ class Manager:
             created_ms=snapshot.created_ms if snapshot else 0,
             volume_labels=dict(volume.labels),
             source_encrypted=(snapshot or volume).encrypted,
+            properties=volume_properties.from_reply((snapshot or volume).properties),
         )
         return header, volume.created_ms
 
@@ -375,7 +375,9 @@ def _finished_header(backup: pb.Backup) -> BackupHeader:
 
 
 def _header_of(backup: pb.Backup) -> BackupHeader:
-    return msgspec.convert(backup, BackupHeader, from_attributes=True)
+    fields = {name: getattr(backup, name) for name in BackupHeader.__struct_fields__}
+    fields["properties"] = volume_properties.from_reply(backup.properties)
+    return msgspec.convert(fields, BackupHeader)
 
 
 def _being_deleted(reference: str) -> NotFound:

@@ -19,6 +19,8 @@ from curve_storage.block.attach.volume_file import FILE_NAME
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, FailedPrecondition, InUse, OutOfRange, Unavailable
 from curve_storage.fuse import mount
+from curve_storage.model import volume_properties
+from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost import fuse_abort
@@ -189,6 +191,8 @@ class Attachment(SupervisedProcess):
                     os.close(descriptor)
             self.process = process
             self._observe(await process.wait_ready(self._context.config.open_timeout))
+            # No kind of device may be handed out for a volume that has a property of a newer version.
+            self._read_properties()
             self._supervise()
             if self.state.backend is Backend.LOOP:
                 await self._context.keeper.store(keeper_key(self.volume_id), self._keeper_blob())
@@ -197,6 +201,10 @@ class Attachment(SupervisedProcess):
         except BaseException:
             await self._tear_down()
             raise
+
+    def _read_properties(self) -> VolumeProperties:
+        """Return the volume's properties. Raise NewerVersion if this volume host does not know one of them."""
+        return volume_properties.from_reply(self.state.properties)
 
     async def _mount_new(self) -> int:
         """Open and mount a new FUSE connection for the volume, and return its /dev/fuse descriptor.
@@ -226,8 +234,9 @@ class Attachment(SupervisedProcess):
             )
         device = await self.loop_device()
         if device is None:
+            properties = self._read_properties()
             device = await asyncio.to_thread(
-                loop.attach, self.file, read_only=self.state.read_only, block_size=self.state.sector_bytes
+                loop.attach, self.file, read_only=self.state.read_only, block_size=properties.sector_size
             )
             self._save_loop_device(device)
         else:
@@ -308,7 +317,7 @@ class Attachment(SupervisedProcess):
         )
 
     def _observe(self, report: dict[str, Any]) -> None:
-        """Take note of a data process's status report, and save changes of the volume's sizes and fencing state.
+        """Take note of a data process's status report, and save changes of the volume's size, properties and fencing.
 
         A later volume host needs them even if no data process is running.
         """
@@ -325,8 +334,10 @@ class Attachment(SupervisedProcess):
             )
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
-        if (sector_bytes := report.get("sector_size")) and sector_bytes != self.state.sector_bytes:
-            self._save(sector_bytes=sector_bytes)
+        # A data process that has not opened the volume reports None. An empty value stands for the defaults.
+        properties = report.get("properties")
+        if properties is not None and properties != self.state.properties:
+            self._save(properties=properties)
 
     async def sync_keeper(self, names: dict[str, Any]) -> None:
         if self.state.phase is Phase.ATTACHED:
