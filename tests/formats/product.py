@@ -23,6 +23,7 @@ NOT_FROZEN = (
     "curve_storage.block.client.segment_map.",
     "curve_storage.mds.state.segment_table.",
     "curve_storage.fs.protocol.requests.privileged.",
+    "curve_storage.fs.protocol.requests.traits.",
     "curve_storage.snapshotclone.replication.manager.",
     "curve_storage.cli.",
     "curve_storage.dashboard.",

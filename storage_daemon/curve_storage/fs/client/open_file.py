@@ -32,6 +32,7 @@ from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile, open_staging_file
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
+from curve_storage.fs.metadata.ops.journaled import changes_content
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
@@ -399,7 +400,7 @@ class OpenFile:
             # store.
             with suppress(OSError, CurveError):
                 await self._flush()
-            content = isinstance(command, Allocate) or command.size is not None
+            content = changes_content(command)
             return self._record_change(await self._execute_until_done(request_id, command), by_the_kernel=content)
 
     async def _execute_until_done(self, request_id: int, command: SetAttributes | Allocate) -> Inode | None:

@@ -52,7 +52,6 @@ from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage,
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
     InvalidateInodes,
-    JournaledCommand,
     ReleaseLeases,
     ReplayJournal,
 )
@@ -94,6 +93,7 @@ from curve_storage.fs.protocol.requests.space import (
     RequestSpace,
 )
 from curve_storage.fs.protocol.requests.stores import SetStores
+from curve_storage.fs.protocol.requests.traits import Changes
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, RestoreTrash, SetTrashRetention
 
 _CONTINUATION_ERRNOS = (errno.EINPROGRESS, errno.ERANGE)
@@ -198,6 +198,8 @@ def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) ->
 
 def _execute_admin_command(partition: Partition, command: Command) -> Reply:
     """Execute an administrator's command. Raises OSError or LeaseConflictError."""
+    if not isinstance(command, AdminCommand):
+        fail(errno.EINVAL)
     match command:
         case FormatPartition():
             return UsageReply(usage=partition.state.usage)
@@ -236,7 +238,11 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
             return trash.purge(partition, command.ids)
         case DeleteSnapshot():
             return snapshot_catalog.delete(partition, command)
-    fail(errno.EINVAL)
+        case DropPartition() | ImportPage():
+            # `execute` handles these itself, because they need no existing partition.
+            fail(errno.EINVAL)
+        case _:
+            assert_never(command)
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
@@ -327,7 +333,7 @@ def _execute_mount_command(
     # that journal would be rejected.
     if not isinstance(command, InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
-    if partition.state.captures and isinstance(command, JournaledCommand | Append):
+    if partition.state.captures and command.traits.changes is not Changes.NOTHING:
         snapshot_pages.check_not_frozen(partition)
     if session.overdue and isinstance(command, Write):
         fail(errno.ETIME)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, Internal
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.trash_shares import metaserver_bytes
 from curve_storage.fs.metadata.partition import KeyReader, Partition, decode_quota_dir
@@ -17,11 +17,21 @@ from curve_storage.fs.metaserver.inventory import iter_prefixes
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.base import BaseCommand
+from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link
 from curve_storage.fs.protocol.requests.leases import AcquireLease, WatchLease
+from curve_storage.fs.protocol.requests.partitions import FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory
+from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease
+from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import AddRestoredItems
-from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
 from curve_storage.fs.protocol.requests.space import GetWriteBudget
+from curve_storage.fs.protocol.requests.traits import WhenFull
+
+GrowingRequest = Command | GetWriteBudget | WatchLease
+"""The requests that can add metadata, or that permit a mount to do so."""
 
 LACKS_HEADROOM: Final = 1
 """The lowest bit of a metaserver's notice. The bits above it are its `MetaStore.pressure`."""
@@ -54,7 +64,13 @@ def directory_limit(used: int, pressure: int) -> int:
     return used * (100 - pressure) // 200
 
 
-def find_exceeding(partition: Partition, request: object, limit: int) -> QuotaDirectory | None:
+def when_full(command: Command) -> WhenFull:
+    """Return what happens to a command while a disk is full."""
+    is_removal = isinstance(command, SetXattr) and command.value is None
+    return WhenFull.RUN if is_removal else command.traits.when_full
+
+
+def find_exceeding(partition: Partition, request: GrowingRequest, limit: int) -> QuotaDirectory | None:
     """Return the quota directory to which a request would add metadata, if it already exceeds `limit` bytes."""
     quota_dir = partition.get_quota_dir(_growing_directory(partition, request))
     if quota_dir is None:
@@ -93,7 +109,10 @@ def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int
     return False
 
 
-def _growing_directory(partition: Partition, request: object) -> int:
+def _growing_directory(partition: Partition, request: GrowingRequest) -> int:
+    """Return the inode number of the quota directory to which a request adds metadata, or 0 if there is none."""
+    if isinstance(request, BaseCommand) and when_full(request) is WhenFull.RUN:
+        return 0
     match request:
         case GetWriteBudget() | AddSnapshotPage():
             return request.quota_dir
@@ -102,8 +121,14 @@ def _growing_directory(partition: Partition, request: object) -> int:
             return 0 if lease is None else lease.quota_dir
         case CreateInode() | Link():
             inode = partition.peek(request.parent)
-        case SetXattr(value=bytes()) | AcquireLease() | AddRestoredItems():
+        case SetXattr() | AcquireLease() | AddRestoredItems():
             inode = partition.peek(request.ino)
-        case _:
+        case FormatPartition() | ImportPage() | CreateQuotaDirectory() | AddReferral():
+            # Their quota directories do not exist yet.
             return 0
+        case BeginSnapshot() | AcquireReadLease():
+            # Their records belong to the partition.
+            return 0
+        case _:
+            raise Internal(f"it is not known which quota directory grows by the command {type(request).__name__}")
     return 0 if inode is None else inode.quota_dir

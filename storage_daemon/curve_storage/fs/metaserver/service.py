@@ -30,7 +30,6 @@ from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64
-from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.base import (
     META_OP,
     META_READ,
@@ -41,27 +40,15 @@ from curve_storage.fs.protocol.requests.base import (
     encode,
 )
 from curve_storage.fs.protocol.requests.codec import Query, decode_command, decode_query
-from curve_storage.fs.protocol.requests.directories import CreateInode, Link
-from curve_storage.fs.protocol.requests.gc import CloseUnlinked
 from curve_storage.fs.protocol.requests.invalidations import WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import (
-    AcquireLease,
     RecallLease,
     RecallReply,
-    ReleaseLeases,
     WatchLease,
     WatchReply,
 )
-from curve_storage.fs.protocol.requests.locks import CloseLocks, DelegateLocks, RecallLocks, ReturnLocks, SetLock
-from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition, ImportPage
-from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotQuery
-from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory
-from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
-from curve_storage.fs.protocol.requests.referrals import AddReferral
-from curve_storage.fs.protocol.requests.restores import AddRestoredItems
-from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
-from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth, WriteBudgetReply
+from curve_storage.fs.protocol.requests.traits import Sender, WhenFull
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -69,30 +56,6 @@ from curve_storage.telemetry.scraped import printable
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
-_GROWING_COMMANDS = (
-    FormatPartition,
-    ImportPage,
-    CreateQuotaDirectory,
-    AddReferral,
-    BeginSnapshot,
-    AddSnapshotPage,
-    AddRestoredItems,
-)
-"""The commands of administrators and workers that add metadata, and wait while the disk is full."""
-_READ_ONLY_MOUNT_COMMANDS = (
-    RenewSession,
-    EndSession,
-    ReleaseLeases,
-    AcquireReadLease,
-    ReleaseReadLease,
-    SetLock,
-    CloseLocks,
-    DelegateLocks,
-    ReturnLocks,
-    RecallLocks,
-    CloseUnlinked,
-)
-"""The commands that read-only mounts may send too."""
 _WARNING_INTERVAL = 600.0
 """The seconds between two warnings that the same quota directory may not add metadata."""
 
@@ -106,15 +69,6 @@ class _Group(msgspec.Struct):
 def _mount_of(request: Request) -> int:
     """Return the mount that a request's token was issued for, or 0 for an administrator or a cluster without tokens."""
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
-
-
-def _is_growth_by_mount(command: object) -> bool:
-    """Return whether a mount's command fails with ENOSPC while the disk is full.
-
-    It must not wait, because the kernel holds a lock that deletions need. Writes have been acknowledged by the time
-    they are committed, so they are refused earlier, in the reply to `GetWriteBudget`.
-    """
-    return isinstance(command, CreateInode | Link) or (isinstance(command, SetXattr) and command.value is not None)
 
 
 class MetaService:
@@ -158,7 +112,7 @@ class MetaService:
         """Return whether the trash must give way to keep the disks of a group from becoming or staying full."""
         return self._is_full(group) or self._pressure(group) > 0
 
-    def _exceeds_limit(self, header: RequestHeader, request: object) -> bool:
+    def _exceeds_limit(self, header: RequestHeader, request: pressure.GrowingRequest) -> bool:
         """Return whether a request would add to a quota directory that takes too much of a nearly full disk."""
         if not (highest := self._pressure(header.group)):
             return False
@@ -199,25 +153,30 @@ class MetaService:
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
         command = decode_command(payload)
-        header = self._authorize(request, write=not isinstance(command, _READ_ONLY_MOUNT_COMMANDS))
-        if isinstance(command, AdminCommand) == bool(header.session):
+        sender = command.traits.sender
+        header = self._authorize(request, write=sender is not Sender.ANY_MOUNT)
+        # Only the commands of administrators have no session.
+        if (sender is Sender.ADMINISTRATOR) == bool(header.session):
             raise InvalidArgument(
                 "a mount sent an administrator's command, or an administrator sent a mount's command",
                 todo="Upgrade the client",
             )
-        if isinstance(command, MaintenanceCommand) and _mount_of(request):
+        if sender is Sender.MAINTENANCE and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow maintenance commands", todo="Use `curve fs`")
         is_full = self._is_full(header.group)
-        if is_full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
-            raise StoreReadOnly(
-                "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
-            )
-        exceeds = not is_full and self._exceeds_limit(header, command)
-        if (is_full or exceeds) and isinstance(command, AcquireLease | AcquireReadLease):
-            request.reply(b"", encode(Reply()))
-            return
-        if exceeds or (is_full and _is_growth_by_mount(command)):
-            payload = encode(RefuseGrowth())
+        if is_full or self._exceeds_limit(header, command):
+            when_full = pressure.when_full(command)
+            # A replica that may not be the leader must not make the sender wait. `submit` refers it to the leader.
+            if is_full and when_full is WhenFull.WAIT and self._host.lease_valid(header.group):
+                raise StoreReadOnly(
+                    "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
+                )
+            if when_full is WhenFull.DECLINE:
+                request.reply(b"", encode(Reply()))
+                return
+            # A quota directory that exceeds its limit may do so for good, so even a worker does not wait for it.
+            if when_full is WhenFull.FAIL or not is_full:
+                payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
             payload = encode(ExpireTrash(self._is_nearly_full(header.group)))
 
@@ -240,10 +199,11 @@ class MetaService:
     def _handle_query(self, request: Request) -> None:
         header = self._authorize(request, write=False)
         query = decode_query(request.payload)
-        if isinstance(query, ExportPage) and _mount_of(request):
-            raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
-        if isinstance(query, SnapshotQuery) and _mount_of(request):
-            raise PermissionDenied("a mount's token does not allow reading snapshots", todo="Use `curve fs snapshot`")
+        if query.traits.privileged and _mount_of(request):
+            raise PermissionDenied(
+                f"a mount's token does not allow the query {type(query).__name__}",
+                todo="Use `curve fs dump` or `curve fs snapshot`",
+            )
         if self._host.lease_valid(header.group):
             self._reply_to_query(request, header, query)
             return

@@ -11,7 +11,7 @@ import os
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container
-from typing import Final, get_args
+from typing import Final
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import gather_or_cancel
@@ -23,7 +23,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, partition_ino_of
-from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes
+from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.base import (
     META_OP,
     META_READ,
@@ -35,33 +35,27 @@ from curve_storage.fs.protocol.requests.base import (
     RequestHeader,
     encode,
 )
-from curve_storage.fs.protocol.requests.codec import decode_reply
+from curve_storage.fs.protocol.requests.codec import commands_where, decode_reply, queries_where
 from curve_storage.fs.protocol.requests.directories import (
-    CreateInode,
-    Link,
     ListDirectory,
     ListedEntry,
     ListReply,
     Lookup,
 )
-from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease, ReleaseLeases, ReplayJournal
-from curve_storage.fs.protocol.requests.privileged import AdminCommand
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease
 from curve_storage.fs.protocol.requests.quotas import SetQuota
-from curve_storage.fs.protocol.requests.read_leases import ReleaseReadLease
 from curve_storage.fs.protocol.requests.reservations import RecallReservations
 from curve_storage.fs.protocol.requests.sessions import RenewReply, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.traits import Sender
 from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
 _RESERVATION_POLL_SECONDS: Final = 0.05
 _MDS_RETRY_SECONDS: Final = 0.5
-_ADMIN_COMMANDS: Final = frozenset(get_args(AdminCommand))
-_CACHED_REQUESTS: Final = frozenset({
-    Lookup, GetInode, ListDirectory, GetXattr, CreateInode, Link, SetAttributes, ReplayJournal, ReleaseReadLease,
-    ReleaseLeases,
-})  # fmt: skip
-"""The requests whose reply a kernel may cache, and those that end a lease from which it has been answered."""
+_ADMIN_COMMANDS: Final = commands_where(lambda traits: traits.sender is Sender.ADMINISTRATOR)
+_CACHED_COMMANDS: Final = commands_where(lambda traits: traits.kernel_caches)
+_CACHED_REQUESTS: Final = _CACHED_COMMANDS | queries_where(lambda traits: traits.kernel_caches)
 _OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 

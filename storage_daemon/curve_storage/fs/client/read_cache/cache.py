@@ -14,8 +14,8 @@ from curve_storage.fs.client.read_cache.inodes import is_leasable
 from curve_storage.fs.client.read_cache.lease import ReadLease
 from curve_storage.fs.client.read_cache.policy import ReadPolicy
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, partition_ino_of
-from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.base import BaseQuery, InodeReply, LeaseConflict, Reply, ReplyT
+from curve_storage.fs.protocol.requests.codec import queries_where
 from curve_storage.fs.protocol.requests.directories import (
     INODES_PER_LISTING_GROUP,
     GetListings,
@@ -31,7 +31,7 @@ MAX_MEMORY: Final = 32 * MiB
 """The memory limit, in bytes, for the caches of all read leases. Beyond it, the largest lease ends."""
 MISSES_BEFORE_LISTING: Final = 3
 """After this many cache misses in a group of directories with adjacent inode numbers, all of them are listed."""
-_CACHED_QUERIES: Final = frozenset({Lookup, GetInode, ListDirectory, GetSlices})
+_CACHED_QUERIES: Final = queries_where(lambda traits: traits.read_cache)
 _RECENT_GROUPS: Final = 8
 """How many recently read groups of FILES_PER_GROUP adjacent inode numbers are remembered."""
 _MAX_PREFETCH_DISTANCE: Final = 2

@@ -13,7 +13,7 @@ import os
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, cast, get_args
+from typing import Final, cast
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
@@ -27,7 +27,7 @@ from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, DirEntry, Inode, partition_ino_of
-from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr
+from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.base import (
     BaseCommand,
     BaseQuery,
@@ -37,34 +37,27 @@ from curve_storage.fs.protocol.requests.base import (
     ReplyT,
     encode,
 )
-from curve_storage.fs.protocol.requests.codec import decode_reply
+from curve_storage.fs.protocol.requests.codec import commands_where, decode_reply, queries_where
 from curve_storage.fs.protocol.requests.directories import (
-    CreateInode,
     GetEntries,
     GetEntry,
-    Link,
     ListDirectory,
     ListedEntry,
     ListReply,
-    Lookup,
     Remove,
-    Rename,
 )
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
     AcquireReply,
-    JournaledCommand,
     LeaseAhead,
     ReleaseInode,
     ReleaseLeases,
     ReplayJournal,
 )
-from curve_storage.fs.protocol.requests.locks import CloseLocks, RecallLocks, ReturnLocks
 from curve_storage.fs.protocol.requests.quotas import GetUsage
-from curve_storage.fs.protocol.requests.reservations import ReserveQuota
 from curve_storage.fs.protocol.requests.sessions import RenewSession
-from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk, Write
-from curve_storage.fs.protocol.requests.space import RequestSpace
+from curve_storage.fs.protocol.requests.slices import GetSlices, Write
+from curve_storage.fs.protocol.requests.traits import Changes, UnderLease
 from curve_storage.units import MiB
 
 MAX_LEASES: Final = 16
@@ -80,12 +73,10 @@ A directory is fetched completely once its single lookups have cost as much as t
 """
 _MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
-_JOURNALED: Final = frozenset(get_args(JournaledCommand))
-_NAMESPACE_COMMANDS: Final = frozenset({CreateInode, Remove, Rename, Link})
-_LEASE_INDEPENDENT_COMMANDS: Final = frozenset(
-    {RenewSession, RequestSpace, CloseLocks, ReturnLocks, RecallLocks, ReserveQuota}
-)
-_LOCAL_QUERIES: Final = frozenset({Lookup, GetInode, GetXattr, GetSlices, NextChunk})
+_JOURNALED: Final = commands_where(lambda traits: traits.under_lease is UnderLease.JOURNAL)
+_NAMESPACE_COMMANDS: Final = commands_where(lambda traits: traits.changes is Changes.NAMES)
+_LEASE_INDEPENDENT_COMMANDS: Final = commands_where(lambda traits: traits.under_lease is UnderLease.KEEP_LEASE)
+_LOCAL_QUERIES: Final = queries_where(lambda traits: traits.local_copy)
 
 
 class WriteBehindClient(MetadataClient):

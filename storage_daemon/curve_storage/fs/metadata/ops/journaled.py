@@ -7,7 +7,7 @@ same keys, so they get the same result.
 from __future__ import annotations
 
 import errno
-from typing import assert_never
+from typing import Final, assert_never
 
 from curve_storage.fs.metadata.ops import attributes, directories, slices
 from curve_storage.fs.metadata.partition import KeyReader, Partition, fail
@@ -15,10 +15,13 @@ from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import Reply
-from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.codec import Command, commands_where
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.leases import JournaledCommand, ReleaseInode
-from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
+from curve_storage.fs.protocol.requests.slices import Allocate, Write
+from curve_storage.fs.protocol.requests.traits import Changes
+
+_CONTENT_COMMANDS: Final = commands_where(lambda traits: traits.changes is Changes.CONTENT)
 
 
 class LeasedPartition(Partition):
@@ -55,7 +58,7 @@ def changes_content(command: Command | JournaledCommand) -> bool:
     """Return whether the command changes the content or size of a file."""
     if isinstance(command, SetAttributes):
         return command.size is not None
-    return isinstance(command, (Write, Append, Allocate))
+    return type(command) in _CONTENT_COMMANDS
 
 
 def apply(partition: Partition, command: JournaledCommand) -> Reply:

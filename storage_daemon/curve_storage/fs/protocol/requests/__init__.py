@@ -10,8 +10,9 @@ Each request type names its reply type, which is the payload of the response. PO
 The modules have the same subjects as those of `fs.metadata.ops`.
 
 - `base`: the header, and the base classes of requests and replies.
+- `traits`: what each request must declare about itself, such as who may send it and what it changes.
 - `codec`: all requests, and how they are decoded.
-- `privileged`: the requests that only administrators or maintenance workers may send.
+- `privileged`: the types of the commands that only administrators or maintenance workers may send.
 - `directories`, `attributes`, `slices`, `locks`: names, attributes, file content and locks.
 - `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
 - `sessions`, `leases`, `read_leases`: the sessions of mounts, and their exclusive or shared access to inodes.

@@ -4,6 +4,14 @@ from __future__ import annotations
 
 from curve_storage.fs.protocol.model import Number, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 
 class XattrReply(Reply):
@@ -29,6 +37,15 @@ class SetAttributes(BaseCommand[InodeReply], tag=10):
     mtime: Time | None = None
     drop_setid: bool = False
 
+    # Without `size`, it changes only attributes.
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.CONTENT,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=True,
+    )
+
 
 class SetXattr(BaseCommand[InodeReply], tag=11):
     """Set an extended attribute, or remove it if `value` is None.
@@ -43,12 +60,24 @@ class SetXattr(BaseCommand[InodeReply], tag=11):
     flags: Uint32 = 0
     drop_setgid: bool = False
 
+    # A removal runs even while the disk is full.
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.ATTRIBUTES,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.FAIL,
+        kernel_caches=False,
+    )
+
 
 class GetInode(BaseQuery[InodeReply], tag=65):
     """Return an inode by its number. `uncached` means that the mount's kernel will not cache it."""
 
     ino: Number
     uncached: bool = False
+
+    # With `uncached`, the kernel does not cache the reply.
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)
 
 
 class GetXattr(BaseQuery[XattrReply], tag=67):
@@ -57,8 +86,12 @@ class GetXattr(BaseQuery[XattrReply], tag=67):
     ino: Number
     name: bytes | None
 
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=False, kernel_caches=True)
+
 
 class PeekInode(BaseQuery[InodeReply], tag=82):
     """Return an inode as it is stored, without recalling its lease. The reply has no inode if it does not exist."""
 
     ino: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

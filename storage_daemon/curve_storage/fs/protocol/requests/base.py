@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from struct import Struct
 from typing import Annotated, Final, Generic, NamedTuple, TypeVar
 
@@ -9,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from curve_storage.fs.protocol.model import MAX_PARTITIONS, Inode, Number
+from curve_storage.fs.protocol.requests.traits import CommandTraits, QueryTraits
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -107,9 +109,36 @@ class Request(msgspec.Struct, Generic[ReplyT], array_like=True):
 class BaseCommand(Request[ReplyT]):
     """A request that changes state and goes through the Raft log."""
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _require_own_traits(cls, CommandTraits)
+
+    @property
+    @abstractmethod
+    def traits(self) -> CommandTraits:
+        """The command's traits, which each subclass sets as a class attribute."""
+
 
 class BaseQuery(Request[ReplyT]):
     """A request that only reads, and is answered by the leader."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _require_own_traits(cls, QueryTraits)
+
+    @property
+    @abstractmethod
+    def traits(self) -> QueryTraits:
+        """The query's traits, which each subclass sets as a class attribute."""
+
+
+def _require_own_traits(request: type, kind: type) -> None:
+    """Raise TypeError unless a request declares its traits itself. Those of a similar request may be wrong for it."""
+    if not isinstance(vars(request).get("traits"), kind):
+        raise TypeError(
+            f"the request {request.__name__} does not declare its traits. Add `traits = {kind.__name__}(...)` below "
+            f"its fields, as described in {kind.__module__}"
+        )
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -1,7 +1,8 @@
-"""List all commands and queries, and decode requests and replies."""
+"""List all commands and queries, select them by their traits, and decode requests and replies."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, get_args
 
 import msgspec
@@ -19,14 +20,17 @@ from curve_storage.fs.protocol.requests import (
     read_leases,
     referrals,
     reservations,
+    restores,
     sessions,
     slices,
+    snapshots,
     space,
     stores,
     trash,
 )
 from curve_storage.fs.protocol.requests.base import ReplyT, Request
-from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotQuery
+from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand
+from curve_storage.fs.protocol.requests.traits import CommandTraits, QueryTraits, Sender, UnderLease
 
 Command = (
     AdminCommand | MaintenanceCommand | attributes.SetAttributes | attributes.SetXattr | directories.CreateInode
@@ -38,23 +42,39 @@ Command = (
     | slices.Allocate | slices.SetWriteError | space.RequestSpace | space.RefuseGrowth
 )  # fmt: skip
 Query = (
-    SnapshotQuery | attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks
+    attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks
     | directories.Lookup | directories.ListDirectory | directories.GetEntry | directories.GetEntries
     | directories.GetListings | gc.GetGcWork | gc.GetDeletionBacklog | gc.FindUnlinked | leases.RecallLease
     | leases.WatchLease | locks.GetLock | locks.ListLocks | partitions.ExportPage | partitions.DescribePartition
     | quotas.GetUsage | quotas.GetQuotaDirectory | quotas.ListQuotaDirectories | referrals.ListReferrals
     | referrals.ChoosePartition | sessions.ListSessions | slices.GetSlices | slices.NextChunk | slices.GetSmallFiles
     | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
-    | invalidations.WatchInvalidations
+    | invalidations.WatchInvalidations | restores.ListAbandonedRestores | snapshots.GetSnapshot
+    | snapshots.ListSnapshots | snapshots.GetSnapshotPage | snapshots.GetSnapshotSpace | snapshots.ReadView
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode
 
+# `ReleaseInode` occurs only in journals, so it is not a `Command` that can be sent on its own.
+_COMMANDS: Final = frozenset({*get_args(Command), *get_args(leases.JournaledCommand)})
+_QUERIES: Final = frozenset(get_args(Query))
 _REPLY_TYPES: Final[dict[type, Any]] = {
-    request: get_args(request.__orig_bases__[0])[0]
-    for request in (*get_args(Command), *get_args(Query), leases.ReleaseInode)
+    request: get_args(request.__orig_bases__[0])[0] for request in _COMMANDS | _QUERIES
 }
 _REPLY_DECODERS: Final = {request: msgspec.msgpack.Decoder(reply) for request, reply in _REPLY_TYPES.items()}
+
+
+def commands_where(condition: Callable[[CommandTraits], bool]) -> frozenset[type]:
+    """Return the classes of the commands whose traits meet a condition.
+
+    In a compiled module, a lookup in such a set is faster than reading the traits of each request.
+    """
+    return frozenset(each for each in _COMMANDS if condition(each.traits))
+
+
+def queries_where(condition: Callable[[QueryTraits], bool]) -> frozenset[type]:
+    """Return the classes of the queries whose traits meet a condition."""
+    return frozenset(each for each in _QUERIES if condition(each.traits))
 
 
 def reply_type(request: Request[ReplyT]) -> type[ReplyT]:
@@ -67,3 +87,16 @@ def decode_reply(request: Request[ReplyT], payload: bytes | memoryview) -> Reply
     """Decode the reply to a request."""
     reply: ReplyT = _REPLY_DECODERS[type(request)].decode(payload)
     return reply
+
+
+def check_union(name: str, union: object, condition: Callable[[CommandTraits], bool]) -> None:
+    """Raise TypeError unless a union consists of exactly the commands whose traits meet a condition."""
+    if wrong := commands_where(condition).symmetric_difference(get_args(union)):
+        names = ", ".join(sorted(each.__name__ for each in wrong))
+        raise TypeError(f"the union {name} disagrees with the traits of {names}. Correct one of them")
+
+
+# mypy cannot derive a union from the traits, so these are written by hand.
+check_union("AdminCommand", AdminCommand, lambda traits: traits.sender is Sender.ADMINISTRATOR)
+check_union("MaintenanceCommand", MaintenanceCommand, lambda traits: traits.sender is Sender.MAINTENANCE)
+check_union("JournaledCommand", leases.JournaledCommand, lambda traits: traits.under_lease is UnderLease.JOURNAL)

@@ -9,6 +9,11 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import Number, Slice
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    maintenance_traits,
+)
 
 MAX_COMPACTED_SLICES: Final = 16384
 """The maximum number of slices that one `Compact` command removes."""
@@ -55,11 +60,15 @@ class Compact(BaseCommand[Reply], tag=50):
     removed: Annotated[list[Number], Meta(min_length=1, max_length=MAX_COMPACTED_SLICES)]
     added: list[Slice]
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ForgetChangedChunks(BaseCommand[Reply], tag=51):
     """Remove chunks that need no compaction from the list of changed chunks, unless they have changed again."""
 
     chunks: Annotated[list[ChangedChunk], Meta(max_length=MAX_PAGE_ITEMS)]
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class ListChangedChunks(BaseQuery[ChangedChunksReply], tag=81):
@@ -67,3 +76,5 @@ class ListChangedChunks(BaseQuery[ChangedChunksReply], tag=81):
 
     quota_dir: Number | None = None
     after: bytes = b""
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

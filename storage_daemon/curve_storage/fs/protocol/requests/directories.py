@@ -9,6 +9,14 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import DirEntry, Inode, Number, Time, Uint32
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, InodeReply, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 INODES_PER_LISTING_GROUP: Final = 256
 """How many consecutive inode numbers one `GetListings` query examines, starting at a multiple of this number."""
@@ -76,6 +84,14 @@ class CreateInode(BaseCommand[InodeReply], tag=6):
     or_open: bool = False
     ino: Number = 0
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NAMES,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.FAIL,
+        kernel_caches=True,
+    )
+
 
 class Link(BaseCommand[InodeReply], tag=7):
     """Create a hard link, as link(2) does."""
@@ -85,6 +101,14 @@ class Link(BaseCommand[InodeReply], tag=7):
     name: bytes
     time: Time
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NAMES,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.FAIL,
+        kernel_caches=True,
+    )
+
 
 class Remove(BaseCommand[UnlinkReply], tag=8):
     """Remove a name, as unlink(2) does, or as rmdir(2) does if `directory` is set."""
@@ -93,6 +117,14 @@ class Remove(BaseCommand[UnlinkReply], tag=8):
     name: bytes
     directory: bool
     time: Time
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NAMES,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class Rename(BaseCommand[UnlinkReply], tag=9):
@@ -106,12 +138,22 @@ class Rename(BaseCommand[UnlinkReply], tag=9):
     no_replace: bool = False
     exchange: bool = False
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NAMES,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class Lookup(BaseQuery[InodeReply], tag=64):
     """Return the inode that a name in a directory refers to."""
 
     parent: Number
     name: bytes
+
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)
 
 
 class ListDirectory(BaseQuery[ListReply], tag=66):
@@ -120,6 +162,8 @@ class ListDirectory(BaseQuery[ListReply], tag=66):
     ino: Number
     after: Number
     limit: Annotated[int, Meta(gt=0, le=MAX_PAGE_ITEMS)]
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=True, kernel_caches=True)
 
 
 class GetListings(BaseQuery[ListingsReply], tag=95):
@@ -132,6 +176,8 @@ class GetListings(BaseQuery[ListingsReply], tag=95):
 
     ino: Number
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetEntry(BaseQuery[EntryReply], tag=90):
     """Return the directory entry for a name, without reading its inode."""
@@ -139,9 +185,13 @@ class GetEntry(BaseQuery[EntryReply], tag=90):
     parent: Number
     name: bytes
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetEntries(BaseQuery[EntriesReply], tag=93):
     """Return one page of a directory's encoded entries, in byte order of the names, starting after `after`."""
 
     parent: Number
     after: bytes = b""
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

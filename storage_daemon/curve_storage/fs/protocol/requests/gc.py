@@ -10,6 +10,15 @@ from msgspec import Meta
 from curve_storage.fs.protocol.model import Number, Slice
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, InoList, Reply
 from curve_storage.fs.protocol.requests.directories import UnlinkReply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+    maintenance_traits,
+)
 
 
 class GarbageSlice(msgspec.Struct, array_like=True):
@@ -54,11 +63,27 @@ class OpenUnlinked(BaseCommand[Reply], tag=36):
 
     ino: Number
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class CloseUnlinked(BaseCommand[Reply], tag=35):
     """Report that the mount has closed this unlinked file, which frees its quota. See `Inode.open_unlinked`."""
 
     ino: Number
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class CollectGarbage(BaseCommand[Reply], tag=17):
@@ -76,6 +101,8 @@ class CollectGarbage(BaseCommand[Reply], tag=17):
     early: bool = False
     waiting: InoList = []
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class GetGcWork(BaseQuery[GcWorkReply], tag=72):
     """Return the garbage collection work that is due. The attributes are as in `CollectGarbage`."""
@@ -83,12 +110,18 @@ class GetGcWork(BaseQuery[GcWorkReply], tag=72):
     early: bool = False
     waiting: InoList = []
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class FindUnlinked(BaseQuery[UnlinkReply], tag=77):
     """Return those of the given inodes that have no links."""
 
     inos: InoList
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
     """Return the number, size and age of the unreferenced objects that the object store has refused to delete."""
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -6,6 +6,9 @@ from typing import Final
 
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+)
 
 CACHE_SECONDS: Final = 1.0
 """Seconds for which a kernel may use a name or attributes, counted from before the mount requested them."""
@@ -43,3 +46,5 @@ class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
     number: Number = 0
     unfinished: list[Number] = []
     late: list[Number] = []
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -12,6 +12,14 @@ from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXatt
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, InoList, Reply
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.slices import Allocate, Write
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 MAX_LEASE_AHEAD: Final = 128
 """The maximum number of further inodes that one `AcquireLease` command leases."""
@@ -127,11 +135,27 @@ class AcquireLease(BaseCommand[AcquireReply], tag=40):
     need_inos: bool = False
     ahead: LeaseAhead | None = None
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.DECLINE,
+        kernel_caches=False,
+    )
+
 
 class ReleaseInode(BaseCommand[Reply], tag=41):
     """Remove an inode from the lease. This request occurs only in journals."""
 
     ino: Number
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 JournaledCommand = CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | ReleaseInode
@@ -149,15 +173,39 @@ class ReplayJournal(BaseCommand[ReplayReply], tag=42):
     last: bool = False
     need_inos: bool = False
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=True,
+    )
+
 
 class InvalidateInodes(BaseCommand[Reply], tag=43):
     """Advance the version counters of inodes whose journaled changes were rejected, to invalidate cached copies."""
 
     inos: InoList
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class ReleaseLeases(BaseCommand[Reply], tag=44):
     """Release all write and read leases of the mount."""
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=True,
+    )
 
 
 class RecallLease(BaseQuery[RecallReply], tag=91):
@@ -166,8 +214,12 @@ class RecallLease(BaseQuery[RecallReply], tag=91):
     lease: Number
     ino: Number
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class WatchLease(BaseQuery[WatchReply], tag=92):
     """Wait briefly for another client to ask for a lease's release. Its holder sends this long poll repeatedly."""
 
     lease: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -9,6 +9,14 @@ from msgspec import Meta
 from curve_storage.fs.protocol.model import FileLock, Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
 from curve_storage.fs.protocol.requests.leases import RecallReply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 MAX_DELEGATED_LOCKS: Final = 16
 """The most locks that a file may have under a delegation."""
@@ -49,6 +57,14 @@ class SetLock(BaseCommand[InodeReply], tag=15):
     lock: FileLock
     release: bool = False
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class CloseLocks(BaseCommand[Reply], tag=16):
     """Release all locks of these owners on a file. `last` means that the mount no longer has the file open."""
@@ -57,11 +73,27 @@ class CloseLocks(BaseCommand[Reply], tag=16):
     owners: list[int]
     last: bool
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class DelegateLocks(BaseCommand[DelegationReply], tag=55):
     """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any."""
 
     ino: Number
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class ReturnLocks(BaseCommand[ReturnReply], tag=56):
@@ -74,11 +106,27 @@ class ReturnLocks(BaseCommand[ReturnReply], tag=56):
     held: Annotated[list[FileLock], Meta(max_length=MAX_DELEGATED_LOCKS)] | None = None
     lost: bool = False
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class RecallLocks(BaseCommand[RecallReply], tag=57):
     """Ask another mount to give up managing a file's locks locally, and revoke its locks if it is too late."""
 
     ino: Number
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class GetLock(BaseQuery[LockReply], tag=70):
@@ -87,8 +135,12 @@ class GetLock(BaseQuery[LockReply], tag=70):
     ino: Number
     lock: FileLock
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class ListLocks(BaseQuery[ListLocksReply], tag=80):
     """Return all locks that are held on a file."""
 
     ino: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

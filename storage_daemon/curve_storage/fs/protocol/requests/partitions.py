@@ -5,6 +5,11 @@ from __future__ import annotations
 from curve_storage.fs.protocol.model import Number, PartitionTotals, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
 from curve_storage.fs.protocol.requests.quotas import UsageReply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+)
 
 
 class ExportReply(Reply):
@@ -39,6 +44,8 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
     max_files: Number = 0
     encrypted: bool = False
 
+    traits = administrator_traits(when_full=WhenFull.WAIT)
+
 
 class SetKeyRecord(BaseCommand[Reply], tag=160):
     """Keep a copy of the file system's wrapped data key, for dumps and for a restore of etcd.
@@ -48,9 +55,13 @@ class SetKeyRecord(BaseCommand[Reply], tag=160):
 
     record: bytes
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class DropPartition(BaseCommand[Reply], tag=2):
     """Delete the partition permanently."""
+
+    traits = administrator_traits(when_full=WhenFull.RUN)
 
 
 class ImportPage(BaseCommand[Reply], tag=20):
@@ -66,6 +77,8 @@ class ImportPage(BaseCommand[Reply], tag=20):
     attempt: Number
     pairs: list[tuple[bytes, bytes]]
 
+    traits = administrator_traits(when_full=WhenFull.WAIT)
+
 
 class DescribePartition(BaseQuery[PartitionReply], tag=140):
     """Return the totals and the settings of a partition.
@@ -74,6 +87,8 @@ class DescribePartition(BaseQuery[PartitionReply], tag=140):
     """
 
     with_trash: bool = False
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
 
 
 class ExportPage(BaseQuery[ExportReply], tag=75):
@@ -86,3 +101,5 @@ class ExportPage(BaseQuery[ExportReply], tag=75):
 
     view: Number
     after: bytes | None = b""
+
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)

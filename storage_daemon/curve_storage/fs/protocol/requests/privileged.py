@@ -1,4 +1,7 @@
-"""The groups of requests that mounts may not send: those of administrators and of maintenance workers."""
+"""The types of the commands that mounts may not send, with which mypy checks that each of them is executed.
+
+Who may send a command is decided by its traits. `codec` checks that these types agree with them.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,6 @@ SnapshotCommand = (
     | snapshots.BeginSnapshot | snapshots.CommitSnapshot | snapshots.PinSnapshot | snapshots.UnpinSnapshot
     | snapshots.ForgetSnapshot | snapshots.BeginCapture | snapshots.QuiesceWriters | snapshots.ResumeWriters
     | snapshots.AddSnapshotPage | snapshots.EndCapture
-)  # fmt: skip
-SnapshotQuery = (
-    restores.ListAbandonedRestores | snapshots.GetSnapshot | snapshots.ListSnapshots | snapshots.GetSnapshotPage
-    | snapshots.GetSnapshotSpace | snapshots.ReadView
 )  # fmt: skip
 
 AdminCommand = (

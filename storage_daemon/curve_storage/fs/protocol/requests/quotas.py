@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from curve_storage.fs.protocol.model import Number, QuotaDirectory, QuotaUsage, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+)
 
 
 class UsageReply(Reply):
@@ -40,6 +45,8 @@ class SetQuota(BaseCommand[UsageReply], tag=3):
     labels: dict[str, str] | None = None
     """If given, these replace the labels of the quota directory."""
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name.
@@ -57,6 +64,8 @@ class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     gid: Uint32 = 0
     candidates: list[PartitionNumber] = []
 
+    traits = administrator_traits(when_full=WhenFull.WAIT)
+
 
 class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
     """Remove a quota directory's name and quota. It goes to the trash, or its contents are deleted.
@@ -70,17 +79,23 @@ class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
     to_trash: bool = False
     restores: Number = 0
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class GetUsage(BaseQuery[UsageReply], tag=71):
     """Return the usage of the file system or, if `ino` is set, the usage and effective limits for that inode."""
 
     ino: Number = 0
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
     """Return a quota directory by its name."""
 
     name: bytes
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
 
 
 class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
@@ -91,3 +106,5 @@ class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
 
     after: Number = 0
     removed: bool = False
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

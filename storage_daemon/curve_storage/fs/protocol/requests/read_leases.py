@@ -8,6 +8,13 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 READ_RANGE_BITS: Final = 10
 """A read lease covers inode numbers in aligned ranges of two to the power of this many."""
@@ -36,8 +43,24 @@ class AcquireReadLease(BaseCommand[ReadLeaseReply], tag=45):
     lease: Number
     ranges: Annotated[list[Number], Meta(max_length=MAX_READ_RANGES)]
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.DECLINE,
+        kernel_caches=False,
+    )
+
 
 class ReleaseReadLease(BaseCommand[Reply], tag=46):
     """Release a read lease of the mount, if it still exists."""
 
     lease: Number
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=True,
+    )

@@ -5,6 +5,11 @@ from __future__ import annotations
 from curve_storage.fs.protocol.model import DirEntry, Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
 from curve_storage.fs.protocol.requests.directories import EntryReply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+)
 
 
 class ReferralsReply(Reply):
@@ -26,6 +31,8 @@ class AddReferral(BaseCommand[EntryReply], tag=130):
     partition: PartitionNumber
     time: Time
 
+    traits = administrator_traits(when_full=WhenFull.WAIT)
+
 
 class AcceptName(BaseCommand[Reply], tag=131):
     """Allow a partition to give a quota directory a name that the root directory refers to that partition.
@@ -36,6 +43,8 @@ class AcceptName(BaseCommand[Reply], tag=131):
     name: bytes
     ticket: Number
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class RevokeName(BaseCommand[Reply], tag=132):
     """Withdraw a partition's right to a name in the root directory, so that the name's referral can be removed.
@@ -45,6 +54,8 @@ class RevokeName(BaseCommand[Reply], tag=132):
 
     name: bytes
     ticket: Number
+
+    traits = administrator_traits(when_full=WhenFull.RUN)
 
 
 class RemoveReferral(BaseCommand[Reply], tag=133):
@@ -57,6 +68,8 @@ class RemoveReferral(BaseCommand[Reply], tag=133):
     ticket: Number
     time: Time
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class ListReferrals(BaseQuery[ReferralsReply], tag=141):
     """Return one page of the root entries that refer to a given partition, starting after the position `after`."""
@@ -64,8 +77,12 @@ class ListReferrals(BaseQuery[ReferralsReply], tag=141):
     partition: PartitionNumber
     after: Number = 0
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class ChoosePartition(BaseQuery[ChoiceReply], tag=142):
     """Ask partition 0 which of these partitions `CreateQuotaDirectory` would choose."""
 
     candidates: list[PartitionNumber]
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -4,6 +4,13 @@ from __future__ import annotations
 
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 
 class ReserveReply(Reply):
@@ -31,8 +38,24 @@ class ReserveQuota(BaseCommand[ReserveReply], tag=26):
     staged: Number
     wanted: Number
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class RecallReservations(BaseCommand[Reply], tag=27):
     """Ask all mounts to release the quota that they have reserved in a quota directory, or anywhere if it is 0."""
 
     quota_dir: Number
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from curve_storage.fs.protocol.model import Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    maintenance_traits,
+)
 from curve_storage.fs.protocol.snapshots import TreeItem
 
 
@@ -18,6 +23,8 @@ class BeginRestore(BaseCommand[RestoresReply], tag=111):
 
     inodes: Number
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class AddRestoredItems(BaseCommand[Reply], tag=112):
     """Add inodes, links, extended attributes and slices to the quota directory `ino`, which is being restored.
@@ -30,6 +37,8 @@ class AddRestoredItems(BaseCommand[Reply], tag=112):
     items: list[TreeItem]
     borrow: bool
 
+    traits = maintenance_traits(when_full=WhenFull.WAIT)
+
 
 class FinishRestore(BaseCommand[Reply], tag=113):
     """Give a fully restored quota directory its name in the root. Fails with EEXIST if the name is taken."""
@@ -41,12 +50,18 @@ class FinishRestore(BaseCommand[Reply], tag=113):
     max_files: Number
     origin: str
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class AbortRestore(BaseCommand[Reply], tag=114):
     """Delete the directory of a restore, unless the restore has finished."""
 
     ino: Number
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ListAbandonedRestores(BaseQuery[RestoresReply], tag=118):
     """Return the unfinished restores whose sessions have ended."""
+
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)

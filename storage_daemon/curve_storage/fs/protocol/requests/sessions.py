@@ -8,6 +8,16 @@ import msgspec
 
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InoList, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+    administrator_traits,
+    maintenance_traits,
+)
 from curve_storage.fs.protocol.store_table import StoreTable
 
 SESSION_TTL: Final = 30.0
@@ -46,12 +56,16 @@ class EvictSession(BaseCommand[Reply], tag=34):
 
     session: Number
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class RenewMaintenance(BaseCommand[RenewReply], tag=48):
     """Start a maintenance session or keep it alive. The fields are as in `RenewSession`."""
 
     stores_version: Number = 0
     oldest_object: Number = 0
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class RenewSession(BaseCommand[RenewReply], tag=4):
@@ -74,10 +88,28 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
     stores_version: Number = 0
     oldest_object: Number = 0
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class EndSession(BaseCommand[Reply], tag=5):
     """End the mount's session, which releases its locks, leases and quota reservations."""
 
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class ListSessions(BaseQuery[SessionsReply], tag=83):
     """Return the mounts and maintenance sessions that have not ended."""
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -8,6 +8,14 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import Number, Slice, Time, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+)
 
 MAX_SLICES_PER_COMMAND: Final = 128
 """The maximum number of slices in one command."""
@@ -51,6 +59,15 @@ class Write(BaseCommand[InodeReply], tag=12):
     time: Time
     reserved: bool = False
 
+    # The application already has its reply, so a full disk refuses writes earlier, in `GetWriteBudget`.
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.CONTENT,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class Append(BaseCommand[InodeReply], tag=13):
     """Add slices consecutively at the end of the file, ignoring their offsets.
@@ -62,6 +79,14 @@ class Append(BaseCommand[InodeReply], tag=13):
     ino: Number
     slices: Annotated[list[Slice], Meta(min_length=1, max_length=2)]
     time: Time
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.CONTENT,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class Allocate(BaseCommand[InodeReply], tag=14):
@@ -80,12 +105,28 @@ class Allocate(BaseCommand[InodeReply], tag=14):
     time: Time
     preallocate: bool = False
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.CONTENT,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class SetWriteError(BaseCommand[InodeReply], tag=28):
     """Store in a file's inode the errno of dropped writes, or clear it with 0 after fsync has reported it."""
 
     ino: Number
     errno: Uint32
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class GetSlices(BaseQuery[SlicesReply], tag=68):
@@ -95,6 +136,8 @@ class GetSlices(BaseQuery[SlicesReply], tag=68):
     chunk: Number
     after: Number = 0
     find_shared: bool = False
+
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=False)
 
 
 class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
@@ -106,9 +149,13 @@ class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
 
     ino: Number
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class NextChunk(BaseQuery[NextChunkReply], tag=69):
     """Return the first chunk at or after `chunk` that has slices. Fails with ENXIO if there is none."""
 
     ino: Number
     chunk: Number
+
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=False, kernel_caches=False)

@@ -8,6 +8,12 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import Number, QuotaDirectory
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+    maintenance_traits,
+)
 from curve_storage.fs.protocol.snapshots import Snapshot, StoredItem
 
 
@@ -66,11 +72,15 @@ class DeleteSnapshot(BaseCommand[Reply], tag=100):
     name: str
     id: Number
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class BeginSnapshot(BaseCommand[Reply], tag=101):
     """Record, in partition 0, an unnamed snapshot that the session is about to take."""
 
     snapshot: Snapshot
+
+    traits = maintenance_traits(when_full=WhenFull.WAIT)
 
 
 class CommitSnapshot(BaseCommand[SnapshotReply], tag=102):
@@ -78,11 +88,15 @@ class CommitSnapshot(BaseCommand[SnapshotReply], tag=102):
 
     snapshot: Snapshot
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class PinSnapshot(BaseCommand[SnapshotReply], tag=103):
     """Keep a snapshot until the session unpins it or ends, even if it is deleted."""
 
     name: str
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class UnpinSnapshot(BaseCommand[Reply], tag=104):
@@ -91,11 +105,15 @@ class UnpinSnapshot(BaseCommand[Reply], tag=104):
     name: str
     id: Number
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ForgetSnapshot(BaseCommand[Reply], tag=105):
     """Remove the record of an abandoned snapshot, after all partitions have dropped it."""
 
     id: Number
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class BeginCapture(BaseCommand[Reply], tag=106):
@@ -103,6 +121,8 @@ class BeginCapture(BaseCommand[Reply], tag=106):
 
     id: Number
     quota_dir: Number
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class QuiesceWriters(BaseCommand[Reply], tag=107):
@@ -114,6 +134,8 @@ class QuiesceWriters(BaseCommand[Reply], tag=107):
     id: Number
     freeze: bool = False
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ResumeWriters(BaseCommand[Reply], tag=108):
     """Allow the write leases and file changes again that were blocked while a snapshot was being taken.
@@ -122,6 +144,8 @@ class ResumeWriters(BaseCommand[Reply], tag=108):
     """
 
     id: Number
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class AddSnapshotPage(BaseCommand[Reply], tag=109):
@@ -136,6 +160,8 @@ class AddSnapshotPage(BaseCommand[Reply], tag=109):
     quota_dir: Number
     items: list[StoredItem]
 
+    traits = maintenance_traits(when_full=WhenFull.WAIT)
+
 
 class EndCapture(BaseCommand[Reply], tag=110):
     """Finish taking a snapshot in a partition or, with `drop`, also remove what the partition stores of it.
@@ -146,11 +172,15 @@ class EndCapture(BaseCommand[Reply], tag=110):
     id: Number
     drop: bool
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class GetSnapshot(BaseQuery[SnapshotReply], tag=115):
     """Return a snapshot by its name."""
 
     name: str
+
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)
 
 
 class ListSnapshots(BaseQuery[SnapshotsReply], tag=116):
@@ -159,6 +189,8 @@ class ListSnapshots(BaseQuery[SnapshotsReply], tag=116):
     after: bytes = b""
     unnamed: bool = False
 
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetSnapshotPage(BaseQuery[SnapshotPageReply], tag=117):
     """Return one page of a snapshot. Fails with ESTALE if it does not exist."""
@@ -166,11 +198,15 @@ class GetSnapshotPage(BaseQuery[SnapshotPageReply], tag=117):
     id: Number
     page: Number
 
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetSnapshotSpace(BaseQuery[SnapshotSpaceReply], tag=120):
     """Return the figures that decide whether a quota directory may get another snapshot. Fails with ENOENT."""
 
     quota_dir: Number
+
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)
 
 
 class ReadView(BaseQuery[ViewReply], tag=119):
@@ -183,3 +219,5 @@ class ReadView(BaseQuery[ViewReply], tag=119):
     view: Number
     ranges: Annotated[list[tuple[bytes, bytes]], Meta(max_length=MAX_PAGE_ITEMS)]
     create: bool = False
+
+    traits = QueryTraits(privileged=True, local_copy=False, read_cache=False, kernel_caches=False)

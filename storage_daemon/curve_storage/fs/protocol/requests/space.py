@@ -6,6 +6,16 @@ import msgspec
 
 from curve_storage.fs.protocol.model import Number, PartitionTotals, SpaceUsage, Uint32
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    Changes,
+    CommandTraits,
+    QueryTraits,
+    Sender,
+    UnderLease,
+    WhenFull,
+    administrator_traits,
+    maintenance_traits,
+)
 
 
 class DirectorySpace(msgspec.Struct, array_like=True):
@@ -76,11 +86,15 @@ class ReportPartitions(BaseCommand[Reply], tag=134):
 
     totals: dict[PartitionNumber, PartitionTotals]
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class HoldGarbage(BaseCommand[Reply], tag=37):
     """Keep all objects that files refer to now for `seconds`, unless space runs short, so that a dump stays usable."""
 
     seconds: Uint32
+
+    traits = administrator_traits(when_full=WhenFull.RUN)
 
 
 class ReportStore(BaseCommand[Reply], tag=49):
@@ -94,9 +108,13 @@ class ReportStore(BaseCommand[Reply], tag=49):
     limit: Number = 0
     usage: Number = 0
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class RecordOrphanScan(BaseCommand[Reply], tag=52):
     """Record that orphaned objects have just been collected, so that the schedule survives a restart of the worker."""
+
+    traits = maintenance_traits(when_full=WhenFull.RUN)
 
 
 class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
@@ -104,12 +122,28 @@ class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
 
     ino: Number = 0
 
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
 
 class RefuseGrowth(BaseCommand[Reply], tag=170):
     """Fail with ENOSPC. A leader that is short of disk space proposes it in place of a command that adds metadata.
 
     The refusal goes through the log so that the retry of a command that has already been applied gets its cached reply.
     """
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.RELEASE_FIRST,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
 
 
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
@@ -121,6 +155,8 @@ class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
 
     quota_dir: Number
 
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
 
 class GetSpace(BaseQuery[SpaceReply], tag=79):
     """Return the space usage, with one page of the quota directories whose inode number is at least `first`.
@@ -131,3 +167,5 @@ class GetSpace(BaseQuery[SpaceReply], tag=79):
 
     first: Number = 0
     disk_nearly_full: bool = False
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from curve_storage.fs.protocol.model import Number, Time
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+)
 from curve_storage.fs.protocol.store_table import StoreTable
 
 
@@ -28,9 +33,13 @@ class SetStores(BaseCommand[Reply], tag=150):
 
     stores: StoreTable
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class GetStores(BaseQuery[StoresReply], tag=151):
     """Return the partition's store table."""
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
 
 
 class ListUnchangedFiles(BaseQuery[UnchangedFilesReply], tag=152):
@@ -42,3 +51,5 @@ class ListUnchangedFiles(BaseQuery[UnchangedFilesReply], tag=152):
     modified_before: Time
     min_bytes: Number
     after: Number = 0
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -8,6 +8,12 @@ from msgspec import Meta
 
 from curve_storage.fs.protocol.model import Number, Time, TrashEntry, Uint32
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.traits import (
+    QueryTraits,
+    WhenFull,
+    administrator_traits,
+    maintenance_traits,
+)
 
 
 class TrashReply(Reply):
@@ -33,11 +39,15 @@ class SetTrashRetention(BaseCommand[Reply], tag=30):
 
     seconds: Uint32
 
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
 
 class PurgeTrash(BaseCommand[Reply], tag=31):
     """Permanently delete trash entries. IDs that do not exist are ignored."""
 
     ids: Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
+
+    traits = administrator_traits(when_full=WhenFull.RUN)
 
 
 class RestoreTrash(BaseCommand[Reply], tag=53):
@@ -57,6 +67,8 @@ class RestoreTrash(BaseCommand[Reply], tag=53):
     mtime: Time | None = None
     keep_parent_mtime: bool = False
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
     """Purge one batch of the trash entries that have expired or whose space is needed.
@@ -67,6 +79,8 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
     disk_nearly_full: bool = False
 
+    traits = maintenance_traits(when_full=WhenFull.RUN)
+
 
 class ListTrash(BaseQuery[TrashReply], tag=84):
     """Return one page of the trash entries whose ID is greater than `after`.
@@ -76,3 +90,5 @@ class ListTrash(BaseQuery[TrashReply], tag=84):
 
     after: Number = 0
     purged: bool = False
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
