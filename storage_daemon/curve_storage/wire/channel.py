@@ -147,6 +147,7 @@ class Channel:
         self._ids = 0
         self._sent_token: bytes | None = None
         self._connecting: asyncio.Task[None] | None = None
+        # The type, meta and payload of the requests that have not been sent yet, by request ID.
         self._waiting: dict[int, tuple[int, Buffer, Buffer | Sequence[Buffer]]] = {}
         self._waiting_bytes = 0
         self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
@@ -390,7 +391,8 @@ class Channel:
             future, _deadline = self.pending.pop(request_id)
             queued = self._waiting.pop(request_id, None)
             if queued is not None:
-                self._waiting_bytes -= len(queued[1]) + _size(queued[2])
+                _kind, meta, payload = queued
+                self._waiting_bytes -= len(meta) + _size(payload)
             if not future.done():
                 future.set_exception(
                     DeadlineExceeded(

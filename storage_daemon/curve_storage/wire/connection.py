@@ -43,10 +43,34 @@ _MIN_FREE_BYTES: Final = RECEIVE_BUFFER - HEADER_SIZE - DEFAULT_MAX_META - LARGE
 WRITE_HIGH: Final = 8 * MiB
 
 SHARED_POOL: Final = BufferPool()
-Header = tuple[int, int, int, int, int, int, int, int, int]
+_HeaderFields = tuple[int, int, int, int, int, int, int, int, int]
+"""The fields of `frame.HEADER`. With this type, compiled code does its arithmetic without Python objects."""
 _unpack_header: Final = HEADER.unpack_from
 _pack_prefix: Final = PREFIX.pack
 _pack_crc: Final = CRC.pack
+
+
+class _LargeFrame:
+    """A frame that does not fit into the receive buffer, and is received into its own buffers.
+
+    Attributes:
+        prefix: The part of the header that `crc` covers. It is set only if the checksum has yet to be verified.
+        payload: The payload's buffer. It is None while the meta section is being received.
+    """
+
+    __slots__ = ("crc", "flags", "kind", "meta", "payload", "payload_length", "prefix", "request_id", "status")
+
+    def __init__(self, header: _HeaderFields, meta: Buffer) -> None:
+        _magic, _version, flags, kind, status, request_id, _meta_length, payload_length, crc = header
+        self.flags = flags
+        self.kind = kind
+        self.status = status
+        self.request_id = request_id
+        self.payload_length = payload_length
+        self.crc = crc
+        self.meta = meta
+        self.prefix = b""
+        self.payload: memoryview | None = None
 
 
 class FrameConnection(asyncio.BufferedProtocol):
@@ -57,15 +81,14 @@ class FrameConnection(asyncio.BufferedProtocol):
         # The buffer is allocated in `connection_made`, so that failed connection attempts cost no memory.
         self._buffer = bytearray()
         self._view = memoryview(self._buffer)
+        # The bytes from `_start` to `_end` have been received but not parsed.
         self._start = 0
         self._end = 0
-        # The unfilled part of the meta or payload of a frame that is too large for the buffer, if there is one.
+        # The frame in progress that is too large for the buffer, and the unfilled part of its meta or payload.
+        self._large: _LargeFrame | None = None
         self._rest: memoryview | None = None
-        self._body: memoryview | None = None
+        # How many of the next bytes belong to the payload of a refused frame.
         self._discard = 0
-        self._large: Header | None = None
-        self._large_meta: Buffer | None = None
-        self._prefix = b""
         self._out: list[Buffer] = []
         self._out_large = False
         self._flush_due = False
@@ -110,7 +133,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.transport = None
         self.broken = True
         self._out.clear()
-        self._rest = self._body = None
+        self._rest = None
+        self._large = None
         self.closed(exc)
 
     def pause_writing(self) -> None:
@@ -148,6 +172,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.flush()
 
     def _parse(self, nbytes: int) -> None:
+        """Account for `nbytes` newly received bytes, and deliver all frames that are now complete."""
         self.received += nbytes
         if self._rest is not None:
             self._fill(nbytes)
@@ -162,68 +187,64 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._discard -= dropped
             start += dropped
         while end - start >= HEADER_SIZE:
-            # The annotation lets compiled code do the arithmetic below without Python objects.
-            header: Header = _unpack_header(buffer, start)
+            header: _HeaderFields = _unpack_header(buffer, start)
             magic, version, flags, kind, status, request_id, meta_length, payload_length, crc = header
             allowed = limits.get(kind)
-            if (
-                allowed is None
-                or magic != MAGIC
-                or version != VERSION
-                or meta_length > allowed[0]
-                or payload_length > allowed[1]
-            ):
+            if allowed is None or magic != MAGIC or version != VERSION:
                 self._violation(header, start, end)
                 return
-            body = start + HEADER_SIZE
-            data = body + meta_length
-            if data > end:
+            max_meta, max_payload = allowed
+            if meta_length > max_meta or payload_length > max_payload:
+                self._violation(header, start, end)
+                return
+            meta_start = start + HEADER_SIZE
+            payload_start = meta_start + meta_length
+            if payload_start > end:
                 if meta_length > DEFAULT_MAX_META:
                     self._start = start
                     self._end = end
-                    self._receive_large_meta(header)
+                    self._receive_large_meta(header, meta_length)
                     return
                 break
             # Slicing the bytearray copies it, which is cheaper for small sizes than creating a view.
             checksum = crc32c(buffer[start : start + PREFIX_SIZE])
             meta: Buffer = b""
             if meta_length:
-                meta = buffer[body:data]
+                meta = buffer[meta_start:payload_start]
                 checksum = crc32c(meta, checksum)
             if checksum != crc:
                 self._bad_checksum()
                 return
-            stop = data + payload_length
-            if stop <= end:
+            frame_end = payload_start + payload_length
+            if frame_end <= end:
                 if self.admit(kind, flags, request_id, meta_length, payload_length):
-                    payload = memoryview(buffer[data:stop]) if payload_length else _EMPTY
+                    payload = memoryview(buffer[payload_start:frame_end]) if payload_length else _EMPTY
                     self.deliver(kind, flags, status, request_id, meta, payload)
                 if self.broken:
                     return
-                start = stop
+                start = frame_end
             # After large metadata, even a small payload may not fit into the receive buffer.
             elif payload_length >= LARGE_PAYLOAD or meta_length > DEFAULT_MAX_META:
                 admitted = self.admit(kind, flags, request_id, meta_length, payload_length)
                 if self.broken:
                     return
-                got = end - data
                 if not admitted:
-                    self._discard = payload_length - got
+                    self._discard = frame_end - end
                     start = end
                     break
                 self._start = self._end = 0
-                self._large = header
-                self._large_meta = meta
-                self._begin_payload(payload_length, view[data:end], got)
+                self._begin_payload(_LargeFrame(header, meta), view[payload_start:end])
                 return
             else:
+                # The rest of this frame will fit into the receive buffer.
                 break
         self._start = start
         self._end = end
 
     # ---- frames larger than the buffer
 
-    def _receive_large_meta(self, header: Header) -> None:
+    def _receive_large_meta(self, header: _HeaderFields, meta_length: int) -> None:
+        """Move the incomplete meta section at the end of the receive buffer to its own buffer, and continue there."""
         if not self.may_allocate():
             self.fail_protocol(
                 Unauthenticated(
@@ -231,51 +252,51 @@ class FrameConnection(asyncio.BufferedProtocol):
                 )
             )
             return
-        meta = bytearray(header[6])
+        meta = bytearray(meta_length)
         view = memoryview(meta)
-        got = self._end - self._start - HEADER_SIZE
-        view[:got] = self._view[self._start + HEADER_SIZE : self._end]
-        self._large = header
-        self._large_meta = meta
-        self._body = None
-        self._rest = view[got:]
-        self._prefix = bytes(self._view[self._start : self._start + PREFIX_SIZE])
+        received = self._view[self._start + HEADER_SIZE : self._end]
+        view[: len(received)] = received
+        frame = _LargeFrame(header, meta)
+        frame.prefix = bytes(self._view[self._start : self._start + PREFIX_SIZE])
+        self._large = frame
+        self._rest = view[len(received) :]
         self._start = self._end = 0
 
-    def _begin_payload(self, length: int, first: memoryview, got: int) -> None:
-        payload = SHARED_POOL.take(length)
-        payload[:got] = first
-        self._body = payload
-        self._rest = payload[got:]
+    def _begin_payload(self, frame: _LargeFrame, received: memoryview) -> None:
+        """Allocate the buffer for a frame's payload, which starts with the bytes in `received`, and continue there."""
+        payload = SHARED_POOL.take(frame.payload_length)
+        payload[: len(received)] = received
+        frame.payload = payload
+        self._large = frame
+        self._rest = payload[len(received) :]
 
     def _fill(self, nbytes: int) -> None:
-        assert self._rest is not None and self._large is not None
+        """Account for bytes that were received directly into a large frame, and deliver it if it is complete."""
+        frame = self._large
+        assert self._rest is not None and frame is not None
         rest = self._rest[nbytes:]
         if len(rest):
             self._rest = rest
             return
         self._rest = None
-        header = self._large
-        meta = self._large_meta
-        assert meta is not None
-        # The meta section is complete, and the payload has not started.
-        if self._body is None:
-            if crc32c(meta, crc32c(self._prefix)) != header[8]:
+        self._large = None
+        payload = frame.payload
+        if payload is None:
+            # The meta section is complete, and the payload has not started.
+            if crc32c(frame.meta, crc32c(frame.prefix)) != frame.crc:
                 self._bad_checksum()
                 return
-            admitted = self.admit(header[3], header[2], header[5], header[6], header[7])
+            admitted = self.admit(frame.kind, frame.flags, frame.request_id, len(frame.meta), frame.payload_length)
             if self.broken:
                 return
             if not admitted:
-                self._large = self._large_meta = None
-                self._discard = header[7]
+                self._discard = frame.payload_length
                 return
-            if header[7]:
-                self._begin_payload(header[7], _EMPTY, 0)
+            if frame.payload_length:
+                self._begin_payload(frame, _EMPTY)
                 return
-        payload = self._body if self._body is not None else _EMPTY
-        self._large = self._large_meta = self._body = None
-        self.deliver(header[3], header[2], header[4], header[5], meta, payload)
+            payload = _EMPTY
+        self.deliver(frame.kind, frame.flags, frame.status, frame.request_id, frame.meta, payload)
 
     def is_mid_frame(self) -> bool:
         """Return whether a frame that is too large for the buffer has been only partly received."""
@@ -283,7 +304,8 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     # ---- violations
 
-    def _violation(self, header: Header, start: int, end: int) -> None:
+    def _violation(self, header: _HeaderFields, start: int, end: int) -> None:
+        """Handle the frame at offset `start`, whose header is invalid, of an unknown type or over the size limits."""
         magic, version, _flags, kind, _status, request_id, meta_length, payload_length, crc = header
         upgrade = "Upgrade the older of the two programs"
         if magic != MAGIC:
@@ -298,12 +320,13 @@ class FrameConnection(asyncio.BufferedProtocol):
                 )
             )
             return
+        max_meta, max_payload = self.limits.get(kind, UNKNOWN_LIMITS)
         if (
             kind not in self.limits
             # Only servers have their own table of limits.
             and self.limits is not KNOWN_LIMITS
-            and meta_length <= UNKNOWN_LIMITS[0]
-            and payload_length <= UNKNOWN_LIMITS[1]
+            and meta_length <= max_meta
+            and payload_length <= max_payload
         ):
             # This is a request type of a newer version. `admit` rejects it, and other requests on the connection
             # continue.
@@ -316,10 +339,9 @@ class FrameConnection(asyncio.BufferedProtocol):
         if kind not in self.limits:
             error = Unimplemented(f"unknown message type {kind}", todo=upgrade)
         else:
-            allowed = self.limits[kind]
             error = InvalidArgument(
                 f"a message of type {kind} with {meta_length} bytes of metadata and {payload_length} of payload is "
-                f"over the limit of {allowed[0]} and {allowed[1]} bytes",
+                f"over the limit of {max_meta} and {max_payload} bytes",
                 todo="Split the request",
             )
         # Attribute the error to a request only if its header is intact. Otherwise it is a fault of the connection.
@@ -366,11 +388,11 @@ class FrameConnection(asyncio.BufferedProtocol):
         out = self._out
         pieces = _as_list(payload)
         length = sum(len(piece) for piece in pieces)
-        allowed = KNOWN_LIMITS.get(kind) or limits(kind)
-        if len(meta) > allowed[0] or length > allowed[1]:
+        max_meta, max_payload = KNOWN_LIMITS.get(kind) or limits(kind)
+        if len(meta) > max_meta or length > max_payload:
             raise InvalidArgument(
                 f"a message of type {kind} with {len(meta)} bytes of metadata and {length} of payload is "
-                f"over the limit of {allowed[0]} and {allowed[1]} bytes",
+                f"over the limit of {max_meta} and {max_payload} bytes",
                 todo="Split the request",
             )
         prefix = _pack_prefix(MAGIC, VERSION, flags, kind, status, request_id, len(meta), length)
@@ -393,6 +415,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
+        """Write the queued frames to the transport, joining each run of small pieces into one write."""
         self._flush_due = False
         out = self._out
         transport = self.transport
