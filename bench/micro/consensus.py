@@ -12,7 +12,7 @@ import time
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import LogEntry
+from curve_storage.consensus.entry import LogEntry, LoggedMembership
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import RestoredState
 
@@ -29,7 +29,15 @@ class NoStorage:
 def group(config: RaftConfig, number: int = 1) -> list[Raft]:
     membership = Membership(voters=(1, 2, 3))
     return [
-        Raft(node, number, config, random.Random(node), NoStorage(), RestoredState(configs=[(0, membership)]), 0.0)
+        Raft(
+            node,
+            number,
+            config,
+            random.Random(node),
+            NoStorage(),
+            RestoredState(configs=[LoggedMembership(0, membership)]),
+            0.0,
+        )
         for node in (1, 2, 3)
     ]
 

@@ -58,6 +58,20 @@ class HardState(NamedTuple):
     vote: int
 
 
+class LoggedMembership(NamedTuple):
+    """A membership, and the index of the log entry or snapshot from which it is in effect."""
+
+    first_index: int
+    membership: Membership
+
+
+class TermRun(NamedTuple):
+    """A run of consecutive log entries with the same term. It ends where the next run begins."""
+
+    first_index: int
+    term: int
+
+
 def pack_membership(membership: Membership) -> bytes:
     member_ids = (*membership.voters, *membership.outgoing, *membership.learners)
     head = _MEMBERSHIP.pack(

@@ -90,8 +90,7 @@ def followers_vote_inside_the_lease(patch: pytest.MonkeyPatch) -> None:
 def read_index_skips_the_quorum(patch: pytest.MonkeyPatch) -> None:
     def confirm(self: Any) -> None:
         while self.unconfirmed:
-            _, index, number = self.unconfirmed.popleft()
-            self.confirmed.append((index, number))
+            self.confirmed.append(self.unconfirmed.popleft())
         self.serve_applied()
 
     original = LinearizableReads._await_quorum
@@ -119,10 +118,10 @@ def late_sync_marks_replaced_entries_durable(patch: pytest.MonkeyPatch) -> None:
     original = RaftLog.truncate
 
     def truncate(self: RaftLog, index: int) -> None:
-        before = [batch[1] for batch in self._batches]
+        before = [batch.last_index for batch in self._batches]
         original(self, index)
         for batch, last in zip(self._batches, before, strict=True):
-            batch[1] = last
+            batch.last_index = last
 
     patch.setattr(RaftLog, "truncate", truncate)
 

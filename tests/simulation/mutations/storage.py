@@ -13,7 +13,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.consensus.wal import recovery
 from curve_storage.consensus.wal.appender import WalBatch
-from curve_storage.consensus.wal.record import STATE, TRUNCATE
+from curve_storage.consensus.wal.record import STATE, TRUNCATE, segment_of
 from curve_storage.consensus.wal.segment import release_copied
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.replica_server import snapshot_install
@@ -74,7 +74,7 @@ def relocation_takes_effect_before_its_last_step(patch: pytest.MonkeyPatch) -> N
     def copy(self: SharedLog, copying: Any, entries: Any) -> int:
         done = original(self, copying, entries)
         if copying.moves:
-            begin = copying.moves[0][2] >> 32
+            begin = segment_of(copying.moves[0].new_position)
             release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, begin)
         return done
 

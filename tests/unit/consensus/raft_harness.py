@@ -6,7 +6,7 @@ import random
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.entry import COMMAND, LogEntry, LoggedMembership
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import Message, Ready, RestoredState
 
@@ -35,7 +35,7 @@ class Member:
         self.storage = Storage()
         self.raft = Raft(
             number, 1, config or lab.config, random.Random(number), self.storage,
-            RestoredState(configs=[(0, membership)]),
+            RestoredState(configs=[LoggedMembership(0, membership)]),
             lab.now,
         )  # fmt: skip
         self.persist = True

@@ -8,6 +8,7 @@ import pytest
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
+from curve_storage.consensus.entry import LoggedMembership, TermRun
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import APPEND, PREVOTE, VOTE, Message, RestoredState
 from curve_storage.consensus.raft.progress import REPLICATE, Progress
@@ -178,7 +179,9 @@ def test_member_that_declines_a_snapshot_because_it_has_the_entries_is_sent_appe
 
 def test_restarted_member_reports_that_it_already_has_the_entries_of_a_snapshot() -> None:
     lab = Lab(1, 2, 3)
-    restored = RestoredState(term=2, last_index=10, runs=[(1, 2)], configs=[(0, Membership(voters=(1, 2, 3)))])
+    restored = RestoredState(
+        term=2, last_index=10, runs=[TermRun(1, 2)], configs=[LoggedMembership(0, Membership(voters=(1, 2, 3)))]
+    )
     member = Raft(3, 1, lab.config, random.Random(3), Storage(), restored, lab.now)
     assert member.durable_commit == 0
     assert not member.needs_snapshot(8, 2) and member.log.match_without_snapshot(8) == 8
@@ -356,7 +359,7 @@ def test_new_sole_voter_honors_the_departing_leaders_lease_across_a_restart() ->
                     lab.raft(message.dst).step(message, lab.now)
     log = new.raft.log
     assert log.membership == Membership(voters=(2,), epoch=2)
-    restored = RestoredState(term=old.term, last_index=log.last, runs=[(1, old.term)], configs=log.configs)
+    restored = RestoredState(term=old.term, last_index=log.last, runs=[TermRun(1, old.term)], configs=log.configs)
     new.raft = Raft(2, 1, lab.config, random.Random(2), new.storage, restored, lab.now)
     lab.cut = {1}
     for _ in range(50):

@@ -9,7 +9,7 @@ import pytest
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig, scaled_raft_config
-from curve_storage.consensus.entry import NOOP
+from curve_storage.consensus.entry import NOOP, LoggedMembership, TermRun
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import (
     APPEND,
@@ -230,7 +230,8 @@ def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_leas
     before = lab.raft(2)
     again = replace(scaled_raft_config(1.0, former=5.0), hibernate_after=0.0)
     state = RestoredState(
-        before.term, before.out.vote, last_index=before.log.last, runs=[(1, before.term)], configs=[(0, membership)],
+        before.term, before.out.vote, last_index=before.log.last, runs=[TermRun(1, before.term)],
+        configs=[LoggedMembership(0, membership)],
         applied=before.applied,
     )  # fmt: skip
     lab.members[2].raft = Raft(2, 1, again, random.Random(2), lab.members[2].storage, state, lab.now)

@@ -10,6 +10,7 @@ from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.wal.appender import CopyProgress
+from curve_storage.consensus.wal.record import segment_of
 from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, SMALL, commit, headers, opened, put
 
@@ -78,14 +79,16 @@ def test_relocated_entries_spanning_many_segments_replace_the_originals(tmp_path
         released(log)
         assert log.segments[0].sequence == 1, "the originals must be kept until the relocation ends"
         assert log.groups[STILL].read(9, 9, 1)[0].header == b"9"
-    assert copying.segment - (copying.moves[0][2] >> 32) >= 3, "the copies must span more than three segments"
+    assert copying.segment - (segment_of(copying.moves[0].new_position)) >= 3, (
+        "the copies must span more than three segments"
+    )
     log.close()
 
     log = opened(tmp_path, LARGE)
     # Recovery ignores the unfinished relocation.
     whole(log, 1, 100)
     log.groups[STILL].released = 8
-    first = finished(log).moves[0][2] >> 32
+    first = segment_of(finished(log).moves[0].new_position)
     released(log)
     assert log.segments[0].sequence == first, "all segments before the copies must be reclaimed"
     whole(log, 9, 100)
@@ -98,7 +101,7 @@ def test_relocated_entries_spanning_many_segments_replace_the_originals(tmp_path
         assert headers(log, BUSY)[-1] == b"%d" % log.groups[BUSY].last_index
     log.groups[STILL].released = 8
     put(log, BUSY, 20)
-    again = finished(log, 105).moves[0][2] >> 32
+    again = segment_of(finished(log, 105).moves[0].new_position)
     released(log)
     assert log.segments[0].sequence == again > first
     log.close()
@@ -115,7 +118,7 @@ def test_entries_appended_during_relocation_stay_ordered_after_relocated_ones(tm
     assert last > 110 and log.end_copying(copying)
     commit(log)
     released(log)
-    assert log.segments[0].sequence == copying.moves[0][2] >> 32
+    assert log.segments[0].sequence == segment_of(copying.moves[0].new_position)
     whole(log, 9, last)
     log.close()
     whole(opened(tmp_path, LARGE), 9, last)
@@ -197,10 +200,14 @@ def test_wal_recovers_after_the_first_segments_of_a_relocation_were_released(tmp
     put(log, BUSY, 40)
     copying = finished(log)
     released(log)
-    ends = [index for index, _, now in copying.moves if now >> 32 == copying.moves[0][2] >> 32]
+    ends = [
+        move.index
+        for move in copying.moves
+        if segment_of(move.new_position) == segment_of(copying.moves[0].new_position)
+    ]
     log.groups[STILL].released = ends[-1]
     released(log)
-    assert log.segments[0].sequence > copying.moves[0][2] >> 32
+    assert log.segments[0].sequence > segment_of(copying.moves[0].new_position)
     whole(log, ends[-1] + 1, 100)
     log.close()
     log = opened(tmp_path, LARGE)

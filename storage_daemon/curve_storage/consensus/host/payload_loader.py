@@ -1,5 +1,8 @@
 """Load external payloads (see `consensus.payloads`) for followers that need entries which are no longer in memory.
 
+For a large write, the WAL may hold only a reference to the data, which went straight to its final place. A follower
+needs the data itself, so the leader must read it back before it sends such an entry from the WAL.
+
 The event loop does not wait for these reads. The appends to the follower queue up behind them, in order, and Raft's
 flow control limits how many there are. Heartbeats pass the queue, so a slow read does not cost the leader its quorum.
 """
@@ -39,27 +42,29 @@ class PayloadLoader:
     def hold_back(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait for a payload stored outside the WAL, and return those to send now."""
         queues = self._queues.setdefault(group, {})
-        passing = []
+        send_now = []
         for message in messages:
             queue = queues.get(message.dst)
             if message.kind != APPEND:
                 if queue and message.kind == HEARTBEAT:
-                    # Otherwise the follower would report the queued entries as lost.
+                    # A heartbeat names the last entry that was sent. This one overtakes the queued entries, and the
+                    # follower would report them as lost.
                     message.index = 0
-                passing.append(message)
+                send_now.append(message)
             elif queue:
-                # A probe is repeated with every heartbeat.
-                if all((each.term, each.index) != (message.term, message.index) for each in queue):
+                # Appends must arrive in order, so this one waits even if it has no external payload.
+                if not _is_queued(message, queue):
                     queue.append(message)
-            elif any(entry.kind == EXTERNAL for entry in message.entries or ()):
+            elif _has_external_entries(message):
                 queues[message.dst] = deque([message])
                 self._host.spawn(self._drain(group, message.dst), "load-payloads")
             else:
-                passing.append(message)
+                send_now.append(message)
         if not queues:
+            # Nothing is waiting, so the engine may bypass this method until it reads another external entry.
             del self._queues[group]
             group.log.has_read_external = False
-        return passing
+        return send_now
 
     async def _drain(self, group: Group, member_id: int) -> None:
         """Send a member's queued appends. Raft notices those that are dropped, as if the network had lost them."""
@@ -68,6 +73,7 @@ class PayloadLoader:
         queue = queues[member_id]
         try:
             while queue:
+                # Leave the message in the queue while it is loaded, so that later appends wait behind it.
                 message = queue[0]
                 if await self._load_entries(group, message):
                     host.engine.outgoing.setdefault(member_id, []).append(message)
@@ -88,45 +94,64 @@ class PayloadLoader:
         store = group.payloads
         loaded = []
         for entry in message.entries or ():
-            if entry.kind == EXTERNAL and store is not None:
-                async with self._slots:
-                    if not self._leads(group, message.term):
-                        return False
-                    header, payload, missing = await store.load(entry)
-                    if missing:
-                        await self._check_superseded(group, store, entry, missing, message.term)
-                entry = LogEntry(entry.index, entry.term, COMMAND, header, payload)
-            loaded.append(entry)
+            if entry.kind != EXTERNAL or store is None:
+                loaded.append(entry)
+                continue
+            async with self._slots:
+                if not self._leads(group, message.term):
+                    return False
+                header, payload, missing_parts = await store.load(entry)
+                if missing_parts:
+                    await self._check_superseded(group, store, entry, missing_parts, message.term)
+            loaded.append(LogEntry(entry.index, entry.term, COMMAND, header, payload))
         message.entries = loaded
         # A new leader may have truncated the entries, after which their place can have been reused.
-        return self._leads(group, message.term) and all(entry.kind != EXTERNAL for entry in loaded)
+        return self._leads(group, message.term) and not _has_external_entries(message)
 
     def _leads(self, group: Group, term: int) -> bool:
+        """Return whether this replica still exists and is the leader of `term`. Either can change at any `await`."""
         return group.leading == term and self._host.engine.groups.get(group.id) is group
 
     async def _check_superseded(
-        self, group: Group, store: PayloadStore, entry: LogEntry, missing: int, term: int
+        self, group: Group, store: PayloadStore, entry: LogEntry, missing_parts: int, term: int
     ) -> None:
-        """Raise Corruption if a payload may be the only copy, and later entries do not explain all `missing` parts.
+        """Check that an entry may be sent although parts of its payload are missing, and raise Corruption if not.
 
-        An applied entry is committed, so another member has it too. After a restart, however, the leader cannot know
-        that of any entry after its checkpoint, and must not commit a write that nobody can read.
+        `missing_parts` is a bit mask. The loss is harmless in two cases:
+
+        - The entry has been applied. It is then committed, so another member has it too.
+        - Later entries in the log overwrite or delete all missing parts, which explains why they are gone.
+
+        Otherwise this may be the only copy, and the leader must not commit a write that nobody can read. After a
+        restart, that applies to every entry after the checkpoint, because the leader does not know which are committed.
         """
-        index = entry.index + 1
-        while (raft := group.raft) is not None and self._leads(group, term) and raft.log.applied < entry.index:
-            if index > raft.log.persisted:
+        next_index = entry.index + 1
+        while missing_parts:
+            # The replica's state can have changed during the previous read.
+            raft = group.raft
+            if raft is None or not self._leads(group, term) or raft.log.applied >= entry.index:
+                return
+            if next_index > raft.log.persisted:
                 raise Corruption(
                     f"the external payload of entry {entry.index} of group {group.id} is damaged",
                     todo="The replica must be rebuilt from its peers",
                 )
             try:
-                later = await self._host.in_background(group.log.reader(index, raft.log.persisted, MiB))
+                later_entries = await self._host.in_background(group.log.reader(next_index, raft.log.persisted, MiB))
             except Corruption:
-                if self._leads(group, term) and index > group.log.base_index:
+                # The read also fails if a new leader has truncated the entries, or a checkpoint has discarded them.
+                if self._leads(group, term) and next_index > group.log.base_index:
                     raise
                 return
-            for each in later:
-                missing &= ~store.may_destroy(each, entry)
-            if not missing:
-                return
-            index += len(later)
+            for later in later_entries:
+                missing_parts &= ~store.may_destroy(later, entry)
+            next_index += len(later_entries)
+
+
+def _has_external_entries(message: Message) -> bool:
+    return any(entry.kind == EXTERNAL for entry in message.entries or ())
+
+
+def _is_queued(append: Message, queue: deque[Message]) -> bool:
+    """Return whether the queue already has this append. Raft repeats a probing append with every heartbeat."""
+    return any(each.term == append.term and each.index == append.index for each in queue)

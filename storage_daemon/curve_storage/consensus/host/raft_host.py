@@ -260,7 +260,8 @@ class RaftHost:
             if not engine.flush(now, self._dispatch, with_backlog):
                 self._queue_flush()
             self._dispatch()
-            if self._ticker.is_late_for(now if engine.log.stalled else engine.due, now):
+            due = now if engine.log.stalled else engine.due
+            if self._ticker.is_late_for(due, now):
                 self._ticker.reschedule(now)
         except CurveError as error:
             self.fatal(error)

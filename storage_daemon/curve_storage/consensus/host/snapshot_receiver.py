@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
@@ -47,14 +48,20 @@ class _Incoming:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
+class _Installed(NamedTuple):
+    """A group's last installed snapshot, which is remembered so that a repeated commit gets the same reply."""
+
+    transfer_id: int
+    last_index: int
+
+
 class SnapshotReceiver:
     """Handles the SNAPSHOT_BEGIN, SNAPSHOT_PIECE and SNAPSHOT_COMMIT requests of all groups."""
 
     def __init__(self, host: RaftHostContext) -> None:
         self._host = host
         self._incoming: dict[int, _Incoming] = {}
-        self._installed: dict[int, tuple[int, int]] = {}
-        """The (transfer ID, index) of each group's last installed snapshot, used to reply to a repeated commit."""
+        self._installed: dict[int, _Installed] = {}
 
     def register(self, server: Server) -> None:
         server.handle(MessageType.SNAPSHOT_BEGIN, self._on_begin, scope="cluster")
@@ -152,13 +159,13 @@ class SnapshotReceiver:
     async def _commit(self, commit: SnapshotCommit) -> CommitReply:
         host = self._host
         last = self._installed.get(commit.group)
-        if last is not None and last[0] == commit.id:
-            return CommitReply(last[1])
+        if last is not None and last.transfer_id == commit.id:
+            return CommitReply(last.last_index)
         incoming = self._find(commit.group, commit.id)
         async with incoming.lock:
             last = self._installed.get(commit.group)
-            if last is not None and last[0] == commit.id:
-                return CommitReply(last[1])
+            if last is not None and last.transfer_id == commit.id:
+                return CommitReply(last.last_index)
             self._find(commit.group, commit.id)
             if commit.pieces != incoming.next - 1:
                 raise FailedPrecondition(
@@ -174,7 +181,7 @@ class SnapshotReceiver:
                 incoming.committing = False
                 self._incoming.pop(commit.group, None)
             if not incoming.removed:
-                self._installed[commit.group] = (commit.id, index)
+                self._installed[commit.group] = _Installed(commit.id, index)
         host.metrics.snapshots.labels("received", "done").inc()
         log.info("snapshot installed", group=commit.group, index=index)
         return CommitReply(index)

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from curve_storage.consensus.api import Buffer, GroupStatus, Membership, Role, StateMachine
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, LogEntry, check_known
+from curve_storage.consensus.entry import COMMAND, LogEntry, LoggedMembership, check_known
 from curve_storage.consensus.multiraft.disk_stall import DiskStall
-from curve_storage.consensus.multiraft.group import EngineListener, Group
+from curve_storage.consensus.multiraft.group import EngineListener, Group, LoggedProposal, Proposal
 from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine, VersionHalt
 from curve_storage.consensus.payloads import EXTERNAL, PayloadStore, PayloadWrite
 from curve_storage.consensus.raft.core import Raft
@@ -42,6 +42,15 @@ MAX_RETAINED_EXTERNAL_ENTRIES = 256
 They take almost no space, so the WAL's size would allow hundreds of GiB of them. A Raft snapshot is the better way to
 send that much: it omits what was overwritten, and its rate is limited.
 """
+
+
+def _describe_gap(restored: RestoredState, applied: int) -> str:
+    """Return why a state machine at index `applied` cannot continue with this log, or an empty string if it can."""
+    if applied < restored.base_index:
+        return f"entries {applied + 1}…{restored.base_index} are no longer in the log"
+    if applied > restored.last_index:
+        return f"entries {restored.last_index + 1}…{applied} were applied but are not in the log"
+    return ""
 
 
 class MultiRaftEngine:
@@ -94,18 +103,14 @@ class MultiRaftEngine:
                 )
             log = self.log.create_group(group, membership)
             restored = log.restored(0)
-            restored.configs = [(0, membership)]
+            restored.configs = [LoggedMembership(0, membership)]
             if durable:
                 log.corrupt = (
                     f"the state machine is at index {durable}, but the write-ahead log has no record of the group"
                 )
         else:
             restored = self._finish_interrupted_install(log, durable) or log.restored(durable)
-            if not log.corrupt:
-                if durable < restored.base_index:
-                    log.corrupt = f"entries {durable + 1}…{restored.base_index} are no longer in the log"
-                elif durable > restored.last_index:
-                    log.corrupt = f"entries {restored.last_index + 1}…{durable} were applied but are not in the log"
+            log.corrupt = log.corrupt or _describe_gap(restored, durable)
             log.released = durable
         store: PayloadStore | None = getattr(machine, "payloads", None)
         if store is not None and not log.corrupt:
@@ -116,9 +121,8 @@ class MultiRaftEngine:
         raft = None
         if not log.corrupt:
             raft = Raft(self.member_id, group, self._config, self._rng, log, restored, now)
-        replica = self.groups[group] = Group(
-            group, machine, log, raft, restored.configs[-1][1] if restored.configs else Membership(voters=())
-        )
+        members = restored.configs[-1].membership if restored.configs else Membership(voters=())
+        replica = self.groups[group] = Group(group, machine, log, raft, members)
         replica.checkpointed_at = now
         replica.halt = halt
         if raft is not None:
@@ -133,7 +137,7 @@ class MultiRaftEngine:
         `durable` is the log index that the state machine has on disk. Returns the state from which to start the Raft
         core, or None if there was nothing to finish.
         """
-        if log.pending is not None and durable >= log.pending[0] and not log.corrupt:
+        if log.pending is not None and durable >= log.pending.last_index and not log.corrupt:
             index, term, membership = log.pending
             if not log.reached(index, term):
                 self.log.restore(log, index, term, membership, None)
@@ -213,15 +217,19 @@ class MultiRaftEngine:
             if raft is None:
                 continue
             halt = group.halt
-            if now >= (raft.deadline if halt is None else halt.deadline(raft)) or paused:
+            deadline = raft.deadline if halt is None else halt.deadline(raft)
+            if now >= deadline or paused:
                 raft.last_tick = max(raft.last_tick, before)
                 if raft.tick(now):
                     self.mark_dirty(group)
                 if halt is not None:
                     halt.transfer_leadership(raft, now)
-            due = min(due, raft.deadline if halt is None else halt.deadline(raft))
+                deadline = raft.deadline if halt is None else halt.deadline(raft)
+            due = min(due, deadline)
             hangs = hangs or raft.disk_hangs
-        self.due = self._stall.begin(self.groups.values(), now) if hangs and not self._stall.hangs else due
+        if hangs and not self._stall.hangs:
+            due = self._stall.begin(self.groups.values(), now)
+        self.due = due
 
     def step(self, message: Message, now: float) -> None:
         """Deliver a message to its group, or drop it if the group is absent or damaged or cannot accept entries."""
@@ -229,9 +237,8 @@ class MultiRaftEngine:
         if group is None or group.raft is None:
             return
         halt = group.halt
-        if (
-            group.installing or (halt is not None and halt.should_refuse_entries(self.log))
-        ) and message.kind in _LOG_CHANGING_KINDS:
+        refuses_entries = group.installing or (halt is not None and halt.should_refuse_entries(self.log))
+        if refuses_entries and message.kind in _LOG_CHANGING_KINDS:
             return
         group.raft.step(message, now)
         if not group.dirty:
@@ -242,6 +249,7 @@ class MultiRaftEngine:
         """Queue a command for the next `flush` to append to the group's Raft log. Raises NotLeader or Corruption."""
         raft = group.raft
         if raft is None:
+            # This raises the error that describes the damage.
             self.raft_of(group.id)
             return
         if raft.role is not Role.LEADER or group.halt is not None:
@@ -249,7 +257,7 @@ class MultiRaftEngine:
                 "this replica is not the leader", leader=str(raft.leader or ""), where=f"group {group.id}",
                 todo="Send the request to the leader",
             )  # fmt: skip
-        group.queue.append((header, payload, token))
+        group.queue.append(Proposal(header, payload, token))
         if not group.dirty:
             group.dirty = True
             self._dirty.append(group)
@@ -421,11 +429,13 @@ class MultiRaftEngine:
         self.log.save(group.log, hard, entries[start:] if start else entries, (group, ready.number))
 
     def _place(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
+        """Reserve a place outside the WAL for an entry's payload, or return None if it must stay in the WAL."""
         log = raft.log
         store = group.payloads
         first = log.applied + 1
         if store is None or entry.kind != COMMAND or group.installing:
             return None
+        # The store must check all unapplied entries before this one, so they must be in memory.
         if first < log.offset or entry.index - first > _MAX_UNAPPLIED_ENTRIES:
             return None
         return store.place(entry, log.entries[first - log.offset : entry.index - log.offset])
@@ -435,22 +445,23 @@ class MultiRaftEngine:
         queue = group.queue
         group.queue = []
         try:
-            index = raft.propose([(header, payload) for header, payload, _ in queue], now)
+            index = raft.propose([(proposal.header, proposal.payload) for proposal in queue], now)
         except NotLeader as error:
-            for _header, _payload, token in queue:
+            for proposal in queue:
                 self._listener.failed(
-                    token,
+                    proposal.token,
                     NotLeader(
                         error.what, leader=error.leader, where=error.where, todo="Send the request to the leader"
                     ),
                 )
             return
         term = raft.term
-        for _header, _payload, token in queue:
-            group.pending.append((index, term, token))
+        for proposal in queue:
+            group.pending.append(LoggedProposal(index, term, proposal.token))
             index += 1
 
     def _apply(self, group: Group, entries: list[LogEntry], now: float) -> None:
+        """Apply committed entries to the group's state machine, and complete the proposals that they decide."""
         apply = group.machine.apply
         pending = group.pending
         for entry in entries:
@@ -470,36 +481,32 @@ class MultiRaftEngine:
             except NewerVersion as error:
                 self._halt(group, entry.index, error, now)
                 return
-            while pending and pending[0][0] <= entry.index:
-                index, term, token = pending.popleft()
-                if index == entry.index and term == entry.term:
-                    if isinstance(result, CurveError):
-                        self._listener.failed(token, result)
-                    else:
-                        self._listener.done(token, result)
+            while pending and pending[0].index <= entry.index:
+                proposal = pending.popleft()
+                if proposal.index != entry.index or proposal.term != entry.term:
+                    reason = "the command was overwritten by an entry of a newer Raft leader"
+                    self._listener.failed(proposal.token, Aborted(reason, where=f"group {group.id}"))
+                elif isinstance(result, CurveError):
+                    self._listener.failed(proposal.token, result)
                 else:
-                    self._listener.failed(
-                        token,
-                        Aborted(
-                            "the command was overwritten by an entry of a newer Raft leader", where=f"group {group.id}"
-                        ),
-                    )
+                    self._listener.done(proposal.token, result)
         self.applied_entries += len(entries)
 
     def _on_role_change(self, group: Group, change: RoleChange) -> None:
-        leads = change.term if change.role is Role.LEADER else 0
-        if group.leading and leads != group.leading:
+        leading_term = change.term if change.role is Role.LEADER else 0
+        if group.leading and leading_term != group.leading:
             self._abort(group, "leadership was lost, so it is unknown whether the request took effect")
-        if leads != group.leading:
-            group.leading = leads
-            self.leaderships += leads > 0
-            group.machine.on_role(bool(leads), change.term)
+        if leading_term != group.leading:
+            group.leading = leading_term
+            if leading_term:
+                self.leaderships += 1
+            group.machine.on_role(bool(leading_term), change.term)
 
     def close(self, error: CurveError) -> None:
         """Fail all pending proposals and reads with `error`. Nothing may be proposed afterwards."""
         for group in self.groups.values():
-            tokens = [token for _, _, token in group.pending]
-            tokens += [token for _, _, token in group.queue]
+            tokens = [logged.token for logged in group.pending]
+            tokens += [proposal.token for proposal in group.queue]
             tokens += group.reads.values()
             group.pending.clear()
             group.queue.clear()
@@ -512,12 +519,12 @@ class MultiRaftEngine:
         where = f"group {group.id}"
         pending = group.pending
         group.pending = deque()
-        for _, _, token in pending:
-            self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
+        for logged in pending:
+            self._listener.failed(logged.token, Aborted(reason, where=where, todo="Retry the request"))
         queue = group.queue
         group.queue = []
-        for _header, _payload, token in queue:
-            self._listener.failed(token, NotLeader(reason, where=where, todo="Send the request to the leader"))
+        for proposal in queue:
+            self._listener.failed(proposal.token, NotLeader(reason, where=where, todo="Send the request to the leader"))
         reads = group.reads
         group.reads = {}
         if group.raft is not None and self.groups.get(group.id) is group:
@@ -624,18 +631,39 @@ class MultiRaftEngine:
         raft = group.raft
         if raft is None:
             return GroupStatus(
-                group.id, Role.LEARNER, group.log.term, 0, 0, 0, group.log.base_index + 1, group.log.last_index,
-                group.membership, corrupt=True,
-            )  # fmt: skip
+                group=group.id,
+                role=Role.LEARNER,
+                term=group.log.term,
+                leader=0,
+                commit=0,
+                applied=0,
+                first_index=group.log.base_index + 1,
+                last_index=group.log.last_index,
+                membership=group.membership,
+                corrupt=True,
+            )
         match = {}
         if raft.role is Role.LEADER:
             match = {member_id: progress.match for member_id, progress in raft.leadership.replication.progress.items()}
             match[self.member_id] = raft.log.persisted
         log = raft.log
         change = raft.leadership.change
+        halt = group.halt
         return GroupStatus(
-            group.id, raft.role, raft.term, raft.leader, log.commit, log.applied, log.base + 1, log.last,
-            log.membership, match, change.state, change.error, False, raft.hibernating,
-            group.halt.reason if group.halt is not None else "", group.halt.since if group.halt is not None else 0.0,
-            change.last_advanced(),
-        )  # fmt: skip
+            group=group.id,
+            role=raft.role,
+            term=raft.term,
+            leader=raft.leader,
+            commit=log.commit,
+            applied=log.applied,
+            first_index=log.base + 1,
+            last_index=log.last,
+            membership=log.membership,
+            match=match,
+            change=change.state,
+            change_error=change.error,
+            hibernating=raft.hibernating,
+            halted=halt.reason if halt is not None else "",
+            halted_since=halt.since if halt is not None else 0.0,
+            change_advanced=change.last_advanced(),
+        )

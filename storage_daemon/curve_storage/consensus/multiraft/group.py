@@ -14,6 +14,28 @@ from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.errors import CurveError
 
 
+class Proposal:
+    """A command that has not been passed to the Raft core yet. `token` identifies it to the `EngineListener`."""
+
+    __slots__ = ("header", "payload", "token")
+
+    def __init__(self, header: bytes, payload: Buffer, token: Any) -> None:
+        self.header = header
+        self.payload = payload
+        self.token = token
+
+
+class LoggedProposal:
+    """A proposal that is in the log. It succeeds if the entry that is applied at `index` still has this `term`."""
+
+    __slots__ = ("index", "term", "token")
+
+    def __init__(self, index: int, term: int, token: Any) -> None:
+        self.index = index
+        self.term = term
+        self.token = token
+
+
 class Group:
     """One local replica: its Raft core, its log, its state machine and its pending requests.
 
@@ -51,10 +73,10 @@ class Group:
         self.log = log
         self.raft = raft
         self.membership = membership
-        self.queue: list[tuple[bytes, Buffer, Any]] = []
-        """Proposals not yet passed to the Raft core, as (header, payload, token)."""
-        self.pending: deque[tuple[int, int, Any]] = deque()
-        """Proposals that are in the log but not yet applied, as (index, term, token)."""
+        self.queue: list[Proposal] = []
+        """Proposals not yet passed to the Raft core."""
+        self.pending: deque[LoggedProposal] = deque()
+        """Proposals that are in the log but not yet applied."""
         self.reads: dict[int, Any] = {}
         self.leading = 0
         """The term in which this member is the leader, or 0 if it is not the leader."""

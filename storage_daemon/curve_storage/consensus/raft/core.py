@@ -270,8 +270,10 @@ class Raft:
 
     def _on_vote(self, message: Message) -> None:
         vote = self.out.vote
+        # A member repeats the vote that it has given, and gives a new one only while it knows no leader in this term.
+        is_vote_available = vote == message.src or (vote == 0 and self.leader == 0)
         eligible = (
-            (vote == message.src or (vote == 0 and self.leader == 0))
+            is_vote_available
             and self.role is not Role.LEADER
             and (not self.in_lease() or self.follower.is_transfer_vote(message))
         )
@@ -281,23 +283,25 @@ class Raft:
             self._reset_election_timer()
 
     def _on_vote_reply(self, message: Message) -> None:
+        """Count a reply to a vote or pre-vote request, and change the role if it decides the election."""
         election = self.election
-        src = message.src
-        pre = message.kind == PREVOTE_REPLY
+        voter = message.src
+        is_prevote = message.kind == PREVOTE_REPLY
         if message.reject:
+            asking_role = Role.PRE_CANDIDATE if is_prevote else Role.CANDIDATE
             if self.role is Role.LEADER:
-                self.leadership.on_vote_rejected(src)
-            elif self.role is (Role.PRE_CANDIDATE if pre else Role.CANDIDATE) and election.record_rejection(src):
+                self.leadership.on_vote_rejected(voter)
+            elif self.role is asking_role and election.record_rejection(voter):
                 self.role = Role.FOLLOWER
-        elif pre:
-            if self.role is Role.PRE_CANDIDATE and message.term == self.out.term + 1 and election.record_prevote(src):
+        elif is_prevote:
+            is_for_next_term = message.term == self.out.term + 1
+            if self.role is Role.PRE_CANDIDATE and is_for_next_term and election.record_prevote(voter):
                 self._become_candidate()
-        elif (
-            self.out.vote == self.member_id
-            and self.role in (Role.CANDIDATE, Role.PRE_CANDIDATE)
-            and election.record_vote(src)
-        ):
-            self._become_leader()
+        else:
+            # A candidate that has timed out and started a pre-vote can still win the election of its current term.
+            is_campaigning = self.out.vote == self.member_id and self.role in (Role.CANDIDATE, Role.PRE_CANDIDATE)
+            if is_campaigning and election.record_vote(voter):
+                self._become_leader()
 
     # --- roles -----------------------------------------------------------------------------------------------------
 

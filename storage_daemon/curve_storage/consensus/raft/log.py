@@ -17,13 +17,23 @@ from collections import deque
 from typing import Final
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import CONFIG, LogEntry, unpack_membership
+from curve_storage.consensus.entry import CONFIG, LogEntry, LoggedMembership, unpack_membership
 from curve_storage.consensus.raft.messages import RestoredState, Storage
 from curve_storage.errors import Internal
 
 _TRIM_ENTRIES: Final = 64
 """Applied entries are dropped from memory once there are this many of them, or more than _TRIM_BYTES in total."""
 _TRIM_BYTES: Final = 256 << 10
+
+
+class _PersistingBatch:
+    """A `Ready` batch that the WAL is writing. Once it is durable, so are the entries up to `last_index`."""
+
+    __slots__ = ("last_index", "number")
+
+    def __init__(self, number: int, last_index: int) -> None:
+        self.number = number
+        self.last_index = last_index
 
 
 class RaftLog:
@@ -44,8 +54,9 @@ class RaftLog:
         self.base = restored.base_index
         self._base_term = restored.base_term
         self.last = restored.last_index
-        self._starts = [index for index, _ in restored.runs]
-        self._terms = [term for _, term in restored.runs]
+        # The first index and the term of each run of entries with the same term.
+        self._starts = [run.first_index for run in restored.runs]
+        self._terms = [run.term for run in restored.runs]
         self._last_term = self._terms[-1] if self._terms else self._base_term
         self.offset = self.last + 1
         """The index of `entries[0]`, the oldest entry in memory."""
@@ -59,14 +70,13 @@ class RaftLog:
         self.persisted = self.last
         self.unstable = self.last + 1
         """The first index that has not been handed out for persistence."""
-        self._batches: deque[list[int]] = deque()
-        """The [Ready number, last index] of each batch that is being persisted."""
+        self._batches: deque[_PersistingBatch] = deque()
         if self.commit > self.last:
             raise Internal(f"the applied index {self.commit} is beyond the last log index {self.last}", where=where)
 
-        self.configs: list[tuple[int, Membership]] = list(restored.configs) or [(0, Membership(voters=()))]
-        """The (index, membership) pairs in ascending order. The last one is in effect."""
-        self.membership = self.configs[-1][1]
+        self.configs: list[LoggedMembership] = list(restored.configs) or [LoggedMembership(0, Membership(voters=()))]
+        """The memberships in log order. The last one is in effect."""
+        self.membership = self.configs[-1].membership
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
@@ -97,7 +107,7 @@ class RaftLog:
             self._last_term = term
         if entry.kind == CONFIG:
             self.membership = unpack_membership(entry.header)
-            self.configs.append((entry.index, self.membership))
+            self.configs.append(LoggedMembership(entry.index, self.membership))
 
     def extend(self, entries: list[LogEntry]) -> None:
         """Append consecutive entries to the Raft log. None of them may be a membership change."""
@@ -130,10 +140,10 @@ class RaftLog:
         self.unstable = min(self.unstable, index)
         self.persisted = min(self.persisted, index - 1)
         for batch in self._batches:
-            batch[1] = min(batch[1], index - 1)
-        while len(self.configs) > 1 and self.configs[-1][0] >= index:
+            batch.last_index = min(batch.last_index, index - 1)
+        while len(self.configs) > 1 and self.configs[-1].first_index >= index:
             self.configs.pop()
-        self.membership = self.configs[-1][1]
+        self.membership = self.configs[-1].membership
 
     def slice(self, low: int, high: int, max_bytes: int, max_count: int) -> list[LogEntry]:
         """Return the entries `low` to `high` inclusive, within `max_bytes` and `max_count`, but at least one entry."""
@@ -188,7 +198,7 @@ class RaftLog:
             self.bytes -= sum(entry.size for entry in self.entries[:drop])
             del self.entries[:drop]
             self.offset = index + 1
-        while len(self.configs) > 1 and self.configs[1][0] <= index:
+        while len(self.configs) > 1 and self.configs[1].first_index <= index:
             del self.configs[0]
 
     def reset(self, index: int, term: int, membership: Membership) -> None:
@@ -204,14 +214,14 @@ class RaftLog:
         self.unstable = index + 1
         self._batches.clear()
         self.membership = membership
-        self.configs = [(index, membership)]
+        self.configs = [LoggedMembership(index, membership)]
 
     # --- memberships -----------------------------------------------------------------------------------------------
 
     @property
     def config_index(self) -> int:
         """The index of the entry that holds the membership in effect."""
-        return self.configs[-1][0]
+        return self.configs[-1].first_index
 
     def match_without_snapshot(self, index: int) -> int:
         """Return the match index to report to a leader that offers an unneeded Raft snapshot ending at `index`.
@@ -223,7 +233,7 @@ class RaftLog:
 
     def membership_at(self, index: int) -> Membership:
         """Return the membership that was in effect when `index` was the last entry."""
-        effective = self.configs[0][1]
+        effective = self.configs[0].membership
         for at, membership in self.configs:
             if at > index:
                 break
@@ -242,15 +252,15 @@ class RaftLog:
         if self.unstable <= last:
             entries = self.entries[self.unstable - self.offset :]
             self.unstable = last + 1
-        self._batches.append([number, last])
+        self._batches.append(_PersistingBatch(number, last))
         return entries
 
     def persist(self, number: int) -> bool:
         """Record that all `Ready` batches up to `number` are on disk, and return whether the durable index advanced."""
         batches = self._batches
         upto = self.persisted
-        while batches and batches[0][0] <= number:
-            last = batches.popleft()[1]
+        while batches and batches[0].number <= number:
+            last = batches.popleft().last_index
             if last > upto:
                 upto = last
         if upto == self.persisted:
@@ -261,7 +271,7 @@ class RaftLog:
     @property
     def applicable(self) -> bool:
         """Whether committed, durable entries are waiting to be handed out to the state machine."""
-        return self.commit > self.applying < self.persisted
+        return self.applying < self.commit and self.applying < self.persisted
 
     def take_committed(self, max_bytes: int, max_count: int) -> list[LogEntry]:
         """Return the next entries to apply. Call this only if `applicable` is true."""

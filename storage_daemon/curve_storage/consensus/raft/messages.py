@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
 from curve_storage.consensus.api import Membership, Role
-from curve_storage.consensus.entry import HardState, LogEntry
+from curve_storage.consensus.entry import HardState, LogEntry, LoggedMembership, TermRun
 
 APPEND: Final = 1
 APPEND_REPLY: Final = 2
@@ -147,8 +147,8 @@ class RestoredState:
     Attributes:
         base_index: The index of the entry before the first stored one, or 0 if the log is complete.
         base_term: The term of that entry.
-        runs: The (first index, term) of each run of entries with the same term.
-        configs: The (index, membership) pairs in ascending order, starting at or below the base.
+        runs: The terms of the stored entries.
+        configs: The memberships in log order, starting at or below the base.
     """
 
     term: int = 0
@@ -156,6 +156,6 @@ class RestoredState:
     base_index: int = 0
     base_term: int = 0
     last_index: int = 0
-    runs: list[tuple[int, int]] = field(default_factory=list)
-    configs: list[tuple[int, Membership]] = field(default_factory=list)
+    runs: list[TermRun] = field(default_factory=list)
+    configs: list[LoggedMembership] = field(default_factory=list)
     applied: int = 0

@@ -35,18 +35,19 @@ class ReadyBuilder:
         self._membership: Membership | None = None
 
     def collect(self, role: Role, leader: int) -> Ready | None:
+        """Take everything that the host has not seen yet, or return None if there is nothing."""
         log = self.log
         out = self.out
         reads = self.reads
         replication = self.replication
         membership = log.membership
-        save = out.changed or log.unstable <= log.last
-        apply = log.commit > log.applying < log.persisted and not (self.hold_apply or self.paused)
-        same = role is self._role and out.term == self._term and leader == self._leader
+        must_save = out.changed or log.unstable <= log.last
+        must_apply = log.applicable and not (self.hold_apply or self.paused)
+        same_role = role is self._role and out.term == self._term and leader == self._leader
         if (
-            same
-            and not save
-            and not apply
+            same_role
+            and not must_save
+            and not must_apply
             and not out.messages
             and not reads.done
             and not reads.failed
@@ -55,15 +56,16 @@ class ReadyBuilder:
         ):
             return None
         result = Ready()
-        if save:
-            self._number = result.number = self._number + 1
+        if must_save:
+            self._number += 1
+            result.number = self._number
             if out.changed:
                 result.hard_state = out.take_hard_state(self._number)
             result.entries = log.take_unstable(self._number)
         if out.messages:
             result.messages = out.messages
             out.messages = []
-        if apply:
+        if must_apply:
             result.committed = log.take_committed(self.config.max_apply_bytes, self.config.max_apply_entries)
         if reads.done:
             result.reads = reads.done
@@ -71,7 +73,7 @@ class ReadyBuilder:
         if reads.failed:
             result.failed_reads = reads.failed
             reads.failed = []
-        if not same:
+        if not same_role:
             self._role = role
             self._term = out.term
             self._leader = leader

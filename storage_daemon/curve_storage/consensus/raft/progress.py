@@ -13,6 +13,16 @@ SNAPSHOT: Final = 2
 """The follower is receiving a snapshot, so no appends are sent."""
 
 
+class SentAppend:
+    """An append message that the follower has not acknowledged yet. `size` is that of its entries, in bytes."""
+
+    __slots__ = ("last_index", "size")
+
+    def __init__(self, last_index: int, size: int) -> None:
+        self.last_index = last_index
+        self.size = size
+
+
 class Progress:
     """How far one follower's log matches the leader's (`match`), what to send next (`next`), and what is in flight."""
 
@@ -55,7 +65,7 @@ class Progress:
         """For a learner, when it last stored entries or a piece of a snapshot."""
         self.observed_match = 0
         """For a learner, the value of `match` at the last progress check."""
-        self.inflight: deque[tuple[int, int]] = deque()
+        self.inflight: deque[SentAppend] = deque()
         self.inflight_bytes = 0
         self.hibernated = 0
         """The timestamp of the last request to suspend heartbeats (hibernate) to which the follower agreed."""
@@ -66,7 +76,7 @@ class Progress:
             self.probing = True
         else:
             self.next = last + 1
-            self.inflight.append((last, size))
+            self.inflight.append(SentAppend(last, size))
             self.inflight_bytes += size
 
     def record_ack(self, index: int) -> bool:
@@ -77,8 +87,8 @@ class Progress:
         if self.next <= index:
             self.next = index + 1
         inflight = self.inflight
-        while inflight and inflight[0][0] <= index:
-            self.inflight_bytes -= inflight.popleft()[1]
+        while inflight and inflight[0].last_index <= index:
+            self.inflight_bytes -= inflight.popleft().size
         if self.state == PROBE:
             self.replicate()
         return True

@@ -14,12 +14,13 @@ def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
     """
     count = len(voters)
     if count == 3:
+        # Find the median of three without sorting, because this runs for every acknowledgement.
         a = value(voters[0])
         b = value(voters[1])
         c = value(voters[2])
         if a > b:
             a, b = b, a
-        return b if c > b else (a if c < a else c)
+        return max(a, min(b, c))
     if count == 0:
         return 1 << 62
     return sorted(map(value, voters))[(count - 1) // 2]

@@ -16,6 +16,17 @@ from curve_storage.consensus.raft.quorum import quorum_value
 from curve_storage.consensus.raft.replication import ALWAYS, Replication
 
 
+class _PendingRead:
+    """A read that may proceed once a quorum has acknowledged `stamp` and the log has been applied up to `index`."""
+
+    __slots__ = ("id", "index", "stamp")
+
+    def __init__(self, read_id: int, stamp: int, index: int) -> None:
+        self.id = read_id
+        self.stamp = stamp
+        self.index = index
+
+
 class LinearizableReads:
     """Computes the leader's lease and tracks pending read-index requests by their IDs."""
 
@@ -49,10 +60,10 @@ class LinearizableReads:
         self.last_read_id = 0
         self.early: list[int] = []
         """The reads that wait for this leader's first entry to be committed."""
-        self.unconfirmed: deque[tuple[int, int, int]] = deque()
-        """The (stamp, commit index, read ID) of the reads that wait for a quorum to confirm leadership."""
-        self.confirmed: deque[tuple[int, int]] = deque()
-        """The (index, read ID) of the confirmed reads that wait for that index to be applied."""
+        self.unconfirmed: deque[_PendingRead] = deque()
+        """The reads that wait for a quorum to confirm leadership."""
+        self.confirmed: deque[_PendingRead] = deque()
+        """The confirmed reads that wait for their index to be applied."""
         self.round_due = False
         """Whether a round of heartbeats must be sent for the most recently registered reads."""
         self.done: list[int] = []
@@ -84,10 +95,9 @@ class LinearizableReads:
         progress = self.replication.progress.get(member_id)
         if progress is None or progress.stamp <= self.lease_floor:
             return 0
-        granted = progress.lease
-        return progress.stamp + (
-            int(granted * self.drift_factor) if 0 < granted < self.configured_lease_ns else self.lease
-        )
+        if 0 < progress.lease < self.configured_lease_ns:
+            return progress.stamp + int(progress.lease * self.drift_factor)
+        return progress.stamp + self.lease
 
     # --- read-index --------------------------------------------------------------------------------------------------
 
@@ -105,7 +115,7 @@ class LinearizableReads:
             # Use a new stamp, so that replies to earlier messages cannot confirm these reads.
             self.clock.later_stamp()
             self.round_due = True
-        self.unconfirmed.append((self.clock.last_stamp, self.log.commit, read_id))
+        self.unconfirmed.append(_PendingRead(read_id, self.clock.last_stamp, self.log.commit))
         if self.replication.quorum_stamp() >= ALWAYS:
             self.confirm()
 
@@ -123,22 +133,22 @@ class LinearizableReads:
         """
         waiting = self.unconfirmed
         stamp = self.replication.quorum_stamp()
-        while waiting and waiting[0][0] <= stamp:
-            _, index, read_id = waiting.popleft()
-            if self.log.applied >= index:
-                self.done.append(read_id)
+        while waiting and waiting[0].stamp <= stamp:
+            read = waiting.popleft()
+            if self.log.applied >= read.index:
+                self.done.append(read.id)
             else:
-                self.confirmed.append((index, read_id))
+                self.confirmed.append(read)
 
     def serve_applied(self) -> None:
         waiting = self.confirmed
-        while waiting and waiting[0][0] <= self.log.applied:
-            self.done.append(waiting.popleft()[1])
+        while waiting and waiting[0].index <= self.log.applied:
+            self.done.append(waiting.popleft().id)
 
     def fail(self) -> None:
         """Fail all pending reads because leadership has been lost."""
-        self.failed.extend(read_id for _, _, read_id in self.unconfirmed)
-        self.failed.extend(read_id for _, read_id in self.confirmed)
+        self.failed.extend(read.id for read in self.unconfirmed)
+        self.failed.extend(read.id for read in self.confirmed)
         self.failed.extend(self.early)
         self.unconfirmed.clear()
         self.confirmed.clear()

@@ -12,7 +12,7 @@ from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.payloads import PayloadWrite
 from curve_storage.consensus.wal.disk import Disk, DiskFile
-from curve_storage.consensus.wal.group_index import GroupLog
+from curve_storage.consensus.wal.group_index import EntryMove, GroupLog
 from curve_storage.consensus.wal.group_state import pack_state
 from curve_storage.consensus.wal.record import (
     BATCH,
@@ -39,7 +39,7 @@ class CopyProgress:
 
     Attributes:
         first: The index of the first copied entry.
-        moves: The old and new position of each copied entry, as for `GroupLog.move`.
+        moves: The old and new position of each copied entry.
         segment: The sequence number of the last segment that received copies.
         cancelled: The copy is obsolete and must not continue.
     """
@@ -49,7 +49,7 @@ class CopyProgress:
     def __init__(self, log: GroupLog, first: int) -> None:
         self.log = log
         self.first = first
-        self.moves: list[tuple[int, int, int]] = []
+        self.moves: list[EntryMove] = []
         self.segment = 0
         self.cancelled = False
 
@@ -88,7 +88,7 @@ class WalBatch:
         self.sequence = 0
         self.lowered: list[tuple[WalSegment, int, int]] = []
         self.dropped: list[int] = []
-        self.moved: list[tuple[GroupLog, list[tuple[int, int, int]]]] = []
+        self.moved: list[tuple[GroupLog, list[EntryMove]]] = []
         self.copied: list[CopyProgress] = []
 
     def write(self) -> None:
@@ -102,7 +102,8 @@ class WalBatch:
         # Sync after all writes, so that one commit of the file system's journal covers them all.
         for payload in self.payloads:
             payload.write()
-        for payload in {each.file: each for each in reversed(self.payloads)}.values():
+        one_per_file = {each.file: each for each in reversed(self.payloads)}
+        for payload in one_per_file.values():
             payload.sync()
 
 
@@ -153,6 +154,7 @@ class LogAppender:
         if self._current.tail + length + HEADER_SIZE > size:
             raise Internal(f"a record of {length} bytes does not fit a segment", where="log", todo="Raise segment_size")
         if not self._buffers:
+            # Each contiguous write starts with a BATCH record, which proves that everything before it was synced.
             self._batch.parts.append((self._current.file, self._current.tail, self._buffers))
             self._write(BATCH)
         return True
@@ -172,6 +174,7 @@ class LogAppender:
         self.segments.append(segment)
         self._files[sequence] = file
         self._batch.parts.append((file, 0, self._buffers))
+        # A SEGMENT record reuses two fields, for the number of STATE records and the end of the previous segment.
         self._write(SEGMENT, term=len(self.groups), index=end)
         for log in self.groups.values():
             self._write(STATE, chain=log.chain, group=log.group, header=pack_state(log.state()))

@@ -5,25 +5,76 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import CONFIG, HardState, LogEntry, pack_membership, unpack_membership
+from curve_storage.consensus.entry import (
+    CONFIG,
+    HardState,
+    LogEntry,
+    LoggedMembership,
+    TermRun,
+    pack_membership,
+    unpack_membership,
+)
 from curve_storage.consensus.payloads import EXTERNAL, payload_length
 from curve_storage.consensus.raft.messages import RestoredState
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_state import GroupState
-from curve_storage.consensus.wal.record import COPIED, ENTRY, HEADER_SIZE, unpack_header
+from curve_storage.consensus.wal.record import (
+    COPIED,
+    ENTRY,
+    HEADER_SIZE,
+    offset_of,
+    pack_position,
+    segment_of,
+    unpack_header,
+)
 from curve_storage.errors import Corruption, CurveError, Internal
 
 SegmentFile = Callable[[int], DiskFile]
 """Returns the file of the segment with the given sequence number."""
 
 
+_UNLIMITED: Final = 1 << 62
+"""Larger than any real index, term or size."""
+
+
+class PendingSnapshot(NamedTuple):
+    """A Raft snapshot whose installation has begun."""
+
+    last_index: int
+    last_term: int
+    membership: Membership
+
+
+class EntryMove:
+    """The relocation of a log entry from one position in the WAL to another."""
+
+    __slots__ = ("index", "new_position", "old_position")
+
+    def __init__(self, index: int, old_position: int, new_position: int) -> None:
+        self.index = index
+        self.old_position = old_position
+        self.new_position = new_position
+
+
+class EntryCopy:
+    """The relocated copy of a log entry, as recovery finds it in the WAL."""
+
+    __slots__ = ("length", "position", "term")
+
+    def __init__(self, term: int, position: int, length: int) -> None:
+        self.term = term
+        self.position = position
+        self.length = length
+
+
 class GroupLog:
     """One group's view of the shared WAL.
 
     It is updated when a record is appended, before the record is durable, and in the same way during recovery. The
-    group has the entries from `base_index + 1` to `last_index`. A position is `segment << 32 | offset`.
+    group has the entries from `base_index + 1` to `last_index`. Their positions are made by `pack_position`.
     """
 
     def __init__(self, group: int, files: SegmentFile) -> None:
@@ -37,9 +88,8 @@ class GroupLog:
         self.base_term = 0
         self.last_index = 0
         self.last_term = 0
-        self.runs: list[tuple[int, int]] = []
-        """The (first index, term) of each run of entries with the same term."""
-        self.configs: list[tuple[int, Membership]] = []
+        self.runs: list[TermRun] = []
+        self.configs: list[LoggedMembership] = []
         self.released = 0
         """The log index covered by the state machine's last checkpoint.
 
@@ -48,8 +98,8 @@ class GroupLog:
         self.pinned: int | None = None
         """The index of a snapshot that is being sent, if any. The entries after it are kept for the receiver."""
         self.corrupt = ""
-        self.pending: tuple[int, int, Membership] | None = None
-        """The (index, term, membership) of a snapshot whose installation has begun."""
+        """Why the replica is damaged, or an empty string if it is not."""
+        self.pending: PendingSnapshot | None = None
         self.external: list[int] = []
         """The indexes at which external entries were appended. Some may have been replaced or discarded since."""
         self.has_read_external = False
@@ -60,7 +110,7 @@ class GroupLog:
     # --- changes ---------------------------------------------------------------------------------------------------
 
     def create(self, membership: Membership) -> None:
-        self.configs = [(self.last_index, membership)]
+        self.configs = [LoggedMembership(self.last_index, membership)]
 
     def set_hard(self, hard: HardState) -> None:
         self.term, self.vote = hard
@@ -68,7 +118,7 @@ class GroupLog:
     def append(self, entry: LogEntry, segment: int, offset: int, length: int) -> None:
         self.append_position(entry.index, entry.term, segment, offset, length)
         if entry.kind == CONFIG:
-            self.configs.append((entry.index, unpack_membership(entry.header)))
+            self.configs.append(LoggedMembership(entry.index, unpack_membership(entry.header)))
 
     def append_position(self, index: int, term: int, segment: int, offset: int, length: int) -> None:
         if index != self.last_index + 1:
@@ -76,10 +126,10 @@ class GroupLog:
                 f"cannot append to the log of Raft group {self.group}: entry {index} does not follow {self.last_index}",
                 where="log",
             )
-        self._positions.append(segment << 32 | offset)
+        self._positions.append(pack_position(segment, offset))
         self._lengths.append(length)
         if term != self.last_term or not self.runs:
-            self.runs.append((index, term))
+            self.runs.append(TermRun(index, term))
             self.last_term = term
         self.last_index = index
 
@@ -92,16 +142,16 @@ class GroupLog:
             keep = index - self.base_index - 1
             del self._positions[keep:]
             del self._lengths[keep:]
-            while self.runs and self.runs[-1][0] >= index:
+            while self.runs and self.runs[-1].first_index >= index:
                 self.runs.pop()
             self.last_index = index - 1
-            self.last_term = self.runs[-1][1] if self.runs else self.base_term
-        while len(self.configs) > 1 and self.configs[-1][0] >= index:
+            self.last_term = self.runs[-1].term if self.runs else self.base_term
+        while len(self.configs) > 1 and self.configs[-1].first_index >= index:
             self.configs.pop()
 
     def restore(self, index: int, term: int, membership: Membership) -> None:
         self.reset(index, term)
-        self.configs = [(index, membership)]
+        self.configs = [LoggedMembership(index, membership)]
         self.pending = None
 
     def reset(self, index: int, term: int) -> None:
@@ -123,8 +173,8 @@ class GroupLog:
         if index == self.last_index:
             self.runs.clear()
         else:
-            at = bisect_right(self.runs, (index + 1, 1 << 62)) - 1
-            self.runs = [(index + 1, self.runs[at][1]), *self.runs[at + 1 :]]
+            at = self._find_run(index + 1)
+            self.runs = [TermRun(index + 1, self.runs[at].term), *self.runs[at + 1 :]]
         self.base_index = index
         self.base_term = term
         self.drop_old_configs()
@@ -136,7 +186,7 @@ class GroupLog:
         could outgrow the size limit of a state record, because segments may be kept for months.
         """
         settled = max(self.base_index, self.released)
-        while len(self.configs) > 1 and self.configs[1][0] <= settled:
+        while len(self.configs) > 1 and self.configs[1].first_index <= settled:
             del self.configs[0]
 
     def term_at(self, index: int) -> int:
@@ -146,23 +196,24 @@ class GroupLog:
             raise Internal(
                 f"cannot look up a term: the log of Raft group {self.group} has no entry {index}", where="log"
             )
-        return self.runs[bisect_right(self.runs, (index, 1 << 62)) - 1][1]
+        return self.runs[self._find_run(index)].term
+
+    def _find_run(self, index: int) -> int:
+        """Return the place in `runs` of the run that contains the entry `index`."""
+        return bisect_right(self.runs, (index, _UNLIMITED)) - 1
 
     def reached(self, index: int, term: int) -> bool:
         """Return whether the log has the entry with this index and term, or has been compacted past that index."""
         return index < self.base_index or (index <= self.last_index and self.term_at(index) == term)
 
-    def move(self, moves: list[tuple[int, int, int]]) -> None:
-        """Update the positions of relocated entries, given as (index, old position, new position).
+    def move(self, moves: list[EntryMove]) -> None:
+        """Update the positions of relocated entries, unless they have been replaced or discarded in the meantime."""
+        for move in moves:
+            at = move.index - self.base_index - 1
+            if 0 <= at < len(self._positions) and self._positions[at] == move.old_position:
+                self._positions[at] = move.new_position
 
-        Entries that have been replaced or discarded in the meantime are skipped.
-        """
-        for index, before, after in moves:
-            at = index - self.base_index - 1
-            if 0 <= at < len(self._positions) and self._positions[at] == before:
-                self._positions[at] = after
-
-    def take_copies(self, first: int, previous_term: int, copies: list[tuple[int, int, int]]) -> None:
+    def take_copies(self, first: int, previous_term: int, copies: list[EntryCopy]) -> None:
         """During WAL recovery, point the entries from index `first` onwards at their relocated copies.
 
         Copies can also restore entries whose original segment has been reclaimed.
@@ -170,28 +221,32 @@ class GroupLog:
         Args:
             first: The index of the first copy.
             previous_term: The term of the entry before `first`.
-            copies: The (term, position, length) of each copy.
+            copies: The copies of consecutive entries.
         """
         last = first + len(copies) - 1
         if last < self.base_index:
             # The copies are obsolete, because even newer entries have been discarded.
             return
-        if last > self.last_index or self.term_at(last) != copies[-1][0]:
+        if last > self.last_index or self.term_at(last) != copies[-1].term:
             raise Internal(
                 f"group {self.group}: the relocated copy of entry {last} matches no entry in the log", where="log"
             )
-        positions = array("Q", [place for _, place, _ in copies])
-        lengths = array("I", [length for _, _, length in copies])
+        positions = array("Q", [copy.position for copy in copies])
+        lengths = array("I", [copy.length for copy in copies])
         start, end = max(first - self.base_index - 1, 0), last - self.base_index
         self._positions[start:end] = positions
         self._lengths[start:end] = lengths
         if first > self.base_index:
             return
-        terms = [(index, term) for index, (term, _, _) in enumerate(copies, first)]
+        # The copies extend the log backwards, so rebuild its terms up to the first entry after them.
+        terms = [copy.term for copy in copies]
         if last < self.last_index:
-            terms.append((last + 1, self.term_at(last + 1)))
-        later = [run for run in self.runs if run[0] > last + 1]
-        self.runs = [run for at, run in enumerate(terms) if not at or terms[at - 1][1] != run[1]] + later
+            terms.append(self.term_at(last + 1))
+        runs: list[TermRun] = []
+        for index, term in enumerate(terms, first):
+            if not runs or runs[-1].term != term:
+                runs.append(TermRun(index, term))
+        self.runs = runs + [run for run in self.runs if run.first_index > last + 1]
         self.base_index = first - 1
         self.base_term = previous_term
 
@@ -204,9 +259,11 @@ class GroupLog:
         already gone.
         """
         if self.corrupt:
-            return 1 << 62
+            return _UNLIMITED
         released = max(self.released, checkpoint)
-        return max(released if self.pinned is None else min(released, self.pinned), self.base_index)
+        if self.pinned is not None:
+            released = min(released, self.pinned)
+        return max(released, self.base_index)
 
     def needed_bytes(self) -> int:
         """Return the WAL bytes occupied by the entries that may not be discarded yet."""
@@ -236,7 +293,7 @@ class GroupLog:
             self.last_term,
             [(index, pack_membership(membership)) for index, membership in self.configs],
             self.corrupt,
-            (pending[0], pending[1], pack_membership(pending[2])) if pending else None,
+            (pending.last_index, pending.last_term, pack_membership(pending.membership)) if pending else None,
         )
 
     def load(self, state: GroupState) -> None:
@@ -247,12 +304,13 @@ class GroupLog:
         self.term = state.term
         self.vote = state.vote
         self.reset(state.last_index, state.last_term)
-        self.configs = [(index, unpack_membership(data)) for index, data in state.configs]
-        self.corrupt = state.corrupt
-        self.pending = (
-            (state.pending[0], state.pending[1], unpack_membership(state.pending[2])) if state.pending else None
-        )
         # Keep all memberships, because the last entries, including newer memberships, may still be truncated.
+        self.configs = [LoggedMembership(index, unpack_membership(data)) for index, data in state.configs]
+        self.corrupt = state.corrupt
+        self.pending = None
+        if state.pending is not None:
+            last_index, last_term, membership = state.pending
+            self.pending = PendingSnapshot(last_index, last_term, unpack_membership(membership))
 
     def restored(self, applied: int) -> RestoredState:
         """Return the durable state from which to start a Raft core whose state machine is at index `applied`."""
@@ -269,7 +327,15 @@ class GroupLog:
 
     def installed(self, index: int, term: int, membership: Membership) -> RestoredState:
         """Return the initial state of a Raft core whose log is replaced by the snapshot at `index` and `term`."""
-        return RestoredState(self.term, self.vote, index, term, index, [], [(index, membership)], index)
+        return RestoredState(
+            term=self.term,
+            vote=self.vote,
+            base_index=index,
+            base_term=term,
+            last_index=index,
+            configs=[LoggedMembership(index, membership)],
+            applied=index,
+        )
 
     def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
@@ -293,7 +359,7 @@ class GroupLog:
             entries.append(entry)
         return entries
 
-    def reader(self, low: int, high: int, max_bytes: int = 1 << 62) -> Callable[[], list[LogEntry]]:
+    def reader(self, low: int, high: int, max_bytes: int = _UNLIMITED) -> Callable[[], list[LogEntry]]:
         """Return a function that reads entries `low` to `high`, and can run in another thread while the log changes.
 
         The function raises Corruption if an entry is damaged, and also if it has been discarded in the meantime.
@@ -305,11 +371,11 @@ class GroupLog:
             if positions and max_bytes < 0:
                 break
             positions.append((index, self._positions[at], self._lengths[at]))
-        return lambda: [self._read_one(*place) for place in positions]
+        return lambda: [self._read_one(index, position, length) for index, position, length in positions]
 
     def _read_one(self, index: int, position: int, length: int) -> LogEntry:
-        segment = position >> 32
-        offset = position & 0xFFFFFFFF
+        segment = segment_of(position)
+        offset = offset_of(position)
         try:
             data = memoryview(self._files(segment).read(offset, length))
         except CurveError as error:

@@ -94,6 +94,19 @@ class RecordHeader(NamedTuple):
         return record_length(self.header_length, self.payload_length)
 
 
+def pack_position(segment: int, offset: int) -> int:
+    """Combine a segment's sequence number and a record's offset in it into one position in the WAL."""
+    return segment << 32 | offset
+
+
+def segment_of(position: int) -> int:
+    return position >> 32
+
+
+def offset_of(position: int) -> int:
+    return position & 0xFFFFFFFF
+
+
 def record_length(header: int, payload: int) -> int:
     return (HEADER_SIZE + header + payload + ALIGN - 1) & -ALIGN
 

@@ -7,19 +7,23 @@ record proves that a position was synced. So does the next segment, which record
 Corruption is attributed to a group by the record's header, or by the gap that it leaves in the group's chain of
 records. A group also counts as damaged if no later record proves that it is complete, because a lost vote or a lost
 acknowledged entry must never go unnoticed.
+
+`scan` works in three steps: it sorts the files into live segments and free files, discards the newest segment if the
+crash tore its start, and replays the remaining segments in order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from crc32c import crc32c
 
-from curve_storage.consensus.entry import CONFIG, HardState, unpack_membership
+from curve_storage.consensus.entry import CONFIG, HardState, LoggedMembership, unpack_membership
 from curve_storage.consensus.payloads import EXTERNAL
 from curve_storage.consensus.wal.disk import DiskFile
-from curve_storage.consensus.wal.group_index import GroupLog, SegmentFile
+from curve_storage.consensus.wal.group_index import EntryCopy, GroupLog, PendingSnapshot, SegmentFile
 from curve_storage.consensus.wal.group_state import unpack_state
 from curve_storage.consensus.wal.record import (
     ALIGN,
@@ -41,6 +45,7 @@ from curve_storage.consensus.wal.record import (
     STATE,
     TRUNCATE,
     RecordHeader,
+    pack_position,
     unpack_header,
 )
 from curve_storage.consensus.wal.segment import WalSegment, erase, release_copied
@@ -50,8 +55,41 @@ from curve_storage.units import MiB
 _WINDOW = MiB
 
 
-SegmentIdentity = tuple[int, int]
-"""The sequence number and salt that identify the records of one segment."""
+class SegmentIdentity(NamedTuple):
+    """The fields that all records of one segment share. They tell them from older records in a reused file."""
+
+    sequence: int
+    salt: int
+
+
+@dataclass(slots=True)
+class _LiveSegment:
+    """A file that holds a part of the WAL.
+
+    Attributes:
+        previous_end: The offset at which the previous segment ends, according to this segment's first record. It is
+            None if that record is damaged.
+    """
+
+    identity: SegmentIdentity
+    file: DiskFile
+    previous_end: int | None
+
+
+@dataclass(slots=True)
+class _HeadlessFile:
+    """A file with data but without a valid first record: a damaged segment, or a file that was being recycled.
+
+    Attributes:
+        identity: The segment to which its later records belong. The sequence number is 0 if that is unknown.
+    """
+
+    identity: SegmentIdentity
+    file: DiskFile
+
+
+def _belongs_to(record: RecordHeader, identity: SegmentIdentity) -> bool:
+    return record.segment == identity.sequence and record.salt == identity.salt
 
 
 class _Reader:
@@ -80,14 +118,16 @@ class _Reader:
         return at
 
     def header(self, offset: int, identity: SegmentIdentity | None) -> RecordHeader | None:
+        """Return the intact record header at `offset`, or None. With `identity`, it must belong to that segment."""
         # Read from the buffer directly instead of calling `view`, because this runs for every record in the WAL.
         at = self._at(offset, HEADER_SIZE)
         record = unpack_header(self._data, at)
-        if record is None or (identity is not None and (record.segment, record.salt) != identity):
+        if record is None or (identity is not None and not _belongs_to(record, identity)):
             return None
         return record if offset + record.length <= self.size else None
 
     def intact(self, offset: int, record: RecordHeader) -> bool:
+        """Return whether the data of the record at `offset` matches the checksum in its header."""
         length = record.header_length + record.payload_length
         at = self._at(offset + HEADER_SIZE, length)
         return crc32c(self._data[at : at + length]) == record.data_crc
@@ -133,39 +173,66 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> RecoveredLog:
         NewerVersion: The WAL has a record that this version does not know.
     """
     _refresh_unsynced(files)
-    result = RecoveredLog()
-    live: list[tuple[SegmentIdentity, DiskFile, int]] = []
-    doubtful: list[DiskFile] = []
+    live, free = _classify_files(files)
+    if len(live) > 1 and not _has_complete_start(live[-1]):
+        # The write that started the newest segment was torn. Discard the segment; the previous one is still the newest.
+        torn = live.pop().file
+        erase(torn)
+        torn.sync()
+        free.append(torn)
+    result = RecoveredLog(free=free)
+    _Replay(result, segment_file).run(live)
+    return result
+
+
+def _classify_files(files: list[DiskFile]) -> tuple[list[_LiveSegment], list[DiskFile]]:
+    """Return the live segments, oldest first, and the free files."""
+    live: list[_LiveSegment] = []
+    free: list[DiskFile] = []
+    headless: list[_HeadlessFile] = []
     for file in files:
         reader = _Reader(file)
         record = reader.header(0, None)
         if record is not None and record.type == SEGMENT:
-            live.append(((record.segment, record.salt), file, record.position))
-        # Check more than the first page for zeros, because a lost write can leave that page empty.
-        elif (start := bytes(reader.view(0, _WINDOW))) == bytes(len(start)):
-            result.free.append(file)
+            live.append(_LiveSegment(SegmentIdentity(record.segment, record.salt), file, record.position))
+        elif _starts_with_zeros(reader):
+            free.append(file)
         else:
-            doubtful.append(file)
-    known = {identity[0] for identity, _, _ in live}
-    headless = [(_identify_headless_segment(_Reader(file)) or (0, 0), file) for file in doubtful]
-    for found, file in sorted(headless, key=lambda item: item[0], reverse=True):
-        if found[0] and found[0] not in known and (
-            found[0] > min(known) or (found[0] == min(known) - 1 and _has_single_bit_error(file, found)) if known
-            else _has_single_bit_error(file, found)
-        ):  # fmt: skip
-            live.append((found, file, -1))
-            known.add(found[0])
+            headless.append(_HeadlessFile(_identify_headless_segment(reader), file))
+
+    sequences = {segment.identity.sequence for segment in live}
+    # Go from the newest to the oldest, because a file is judged by the oldest segment that has been accepted so far.
+    for candidate in sorted(headless, key=lambda each: each.identity, reverse=True):
+        if _is_damaged_segment(candidate, sequences):
+            live.append(_LiveSegment(candidate.identity, candidate.file, None))
+            sequences.add(candidate.identity.sequence)
         else:
-            result.free.append(file)
-    live.sort(key=lambda item: item[0])
-    if len(live) > 1 and not _has_complete_start(live[-1]):
-        # The write that started the newest segment was torn. Discard the segment; the previous one is still the newest.
-        _, file, _ = live.pop()
-        erase(file)
-        file.sync()
-        result.free.append(file)
-    _Replay(result, segment_file).run(live)
-    return result
+            free.append(candidate.file)
+    live.sort(key=lambda segment: segment.identity)
+    return live, free
+
+
+def _starts_with_zeros(reader: _Reader) -> bool:
+    # Check more than the first page, because a lost write can leave that page empty.
+    start = bytes(reader.view(0, _WINDOW))
+    return start == bytes(len(start))
+
+
+def _is_damaged_segment(candidate: _HeadlessFile, live_sequences: set[int]) -> bool:
+    """Return whether a headless file is a live segment with a damaged first record, rather than a recycled file."""
+    sequence = candidate.identity.sequence
+    if sequence == 0 or sequence in live_sequences:
+        return False
+    if live_sequences:
+        oldest = min(live_sequences)
+        if sequence > oldest:
+            # Segments are recycled oldest first, so this one is still in use.
+            return True
+        if sequence < oldest - 1:
+            # The segment after it has already been recycled.
+            return False
+    # This would be the oldest segment, which is also the only one whose recycling can have been interrupted.
+    return _has_single_bit_error(candidate.file, candidate.identity)
 
 
 def _refresh_unsynced(files: list[DiskFile]) -> None:
@@ -176,29 +243,31 @@ def _refresh_unsynced(files: list[DiskFile]) -> None:
     was being recycled. After a power loss, such a file would be a live segment again, followed by a gap once later
     segments are gone.
     """
-    newest: tuple[int, DiskFile] | None = None
+    newest: DiskFile | None = None
+    newest_sequence = 0
     for file in files:
         record = unpack_header(file.read(0, HEADER_SIZE))
         if record is None or record.type != SEGMENT:
             file.sync_and_drop_cache()
-        elif newest is None or record.segment > newest[0]:
-            newest = record.segment, file
+        elif newest is None or record.segment > newest_sequence:
+            newest = file
+            newest_sequence = record.segment
     if newest is not None:
-        newest[1].sync_and_drop_cache()
+        newest.sync_and_drop_cache()
 
 
-def _identify_headless_segment(reader: _Reader) -> SegmentIdentity | None:
+def _identify_headless_segment(reader: _Reader) -> SegmentIdentity:
     """Return the sequence number and salt of a WAL segment whose first record is damaged, taken from a later batch.
 
-    Returns None if the file has no later batch, so that nothing proves that the first record was ever synced.
+    Both are 0 if the file has no later batch, so that nothing proves that the first record was ever synced.
     """
     found = reader.search(ALIGN, None)
     while found is not None:
         position, record = found
         if record.type == BATCH:
-            return record.segment, record.salt
+            return SegmentIdentity(record.segment, record.salt)
         found = reader.search(position + record.length, None)
-    return None
+    return SegmentIdentity(0, 0)
 
 
 def _has_single_bit_error(file: DiskFile, identity: SegmentIdentity) -> bool:
@@ -211,30 +280,32 @@ def _has_single_bit_error(file: DiskFile, identity: SegmentIdentity) -> bool:
     for bit in range(8 * len(head)):
         head[bit // 8] ^= 1 << bit % 8
         record = unpack_header(head)
-        if record is not None and record.type == SEGMENT and (record.segment, record.salt) == identity:
+        if record is not None and record.type == SEGMENT and _belongs_to(record, identity):
             return True
         head[bit // 8] ^= 1 << bit % 8
     return False
 
 
-def _has_complete_start(newest: tuple[SegmentIdentity, DiskFile, int]) -> bool:
+def _has_complete_start(newest: _LiveSegment) -> bool:
     """Return whether the newest WAL segment was started successfully, rather than torn by a crash.
 
     It was if the group state records at its start are all intact, or are known to have been synced.
     """
-    identity, file, end_of_previous = newest
-    if end_of_previous < 0:
+    if newest.previous_end is None:
+        # A headless file counts as a segment only if a later batch proves that its start was synced.
         return True
-    reader = _Reader(file)
-    record = reader.header(0, identity)
-    missing = record.term if record is not None else 0
-    offset = record.length if record is not None else 0
-    while missing:
-        record = reader.header(offset, identity)
+    reader = _Reader(newest.file)
+    first = reader.header(0, newest.identity)
+    if first is None:
+        return True
+    # In a SEGMENT record, the field `term` has the number of STATE records that follow.
+    state_records = first.term
+    offset = first.length
+    for _ in range(state_records):
+        record = reader.header(offset, newest.identity)
         if record is None or record.type != STATE or not reader.intact(offset, record):
-            return _was_synced(reader, offset, record, identity)
+            return _was_synced(reader, offset, record, newest.identity)
         offset += record.length
-        missing -= 1
     return True
 
 
@@ -256,7 +327,7 @@ class _Copies:
         first: The index of the first copy.
         previous_term: The term of the entry before it.
         sequence: The segment in which the copies begin.
-        entries: The (term, position, length) of each copy.
+        entries: The copies, in the order of their indexes.
     """
 
     __slots__ = ("entries", "first", "previous_term", "sequence")
@@ -265,7 +336,7 @@ class _Copies:
         self.first = first
         self.previous_term = previous_term
         self.sequence = sequence
-        self.entries: list[tuple[int, int, int]] = []
+        self.entries: list[EntryCopy] = []
 
     @property
     def next(self) -> int:
@@ -278,25 +349,28 @@ class _Replay:
     def __init__(self, result: RecoveredLog, files: SegmentFile) -> None:
         self._result = result
         self._files = files
-        self._proved: dict[int, int] = {}
-        """For each group, how many of the damaged places in the WAL are known not to have destroyed one of its records.
-        """
+        self._harmless_damage: dict[int, int] = {}
+        """For each group, how many of the WAL's damaged places are known not to have destroyed one of its records."""
         self._copies: dict[int, _Copies] = {}
         """For each group, the relocated entries read so far that no COPY_END record has confirmed yet."""
 
-    def run(self, live: list[tuple[SegmentIdentity, DiskFile, int]]) -> None:
+    def run(self, live: list[_LiveSegment]) -> None:
+        """Replay the segments, which must be sorted, and mark the groups that may have lost a record as corrupt."""
         result = self._result
-        for position, ((sequence, salt), file, _) in enumerate(live):
-            segment = WalSegment(sequence, salt, file)
+        for number, current in enumerate(live):
+            sequence = current.identity.sequence
+            is_oldest = number == 0
+            is_newest = number == len(live) - 1
+            segment = WalSegment(sequence, current.identity.salt, current.file)
             result.segments.append(segment)
-            before = live[position - 1][0][0]
-            if position and sequence != before + 1:
-                self._record_damage(f"segments {before + 1}…{sequence - 1} are missing")
-            limit = live[position + 1][2] if position + 1 < len(live) else None
-            self._replay_segment(segment, limit, first=position == 0, newest=position + 1 == len(live))
-        damages = len(result.damage)
+            if not is_oldest:
+                expected = live[number - 1].identity.sequence + 1
+                if sequence != expected:
+                    self._record_damage(f"segments {expected}…{sequence - 1} are missing")
+            known_end = None if is_newest else live[number + 1].previous_end
+            self._replay_segment(segment, known_end, is_oldest=is_oldest, is_newest=is_newest)
         for group, log in result.groups.items():
-            if self._proved.get(group, 0) < damages and not log.corrupt:
+            if self._harmless_damage.get(group, 0) < len(result.damage) and not log.corrupt:
                 log.corrupt = "the group's last record may have been lost: " + result.damage[-1]
 
     def _record_damage(self, text: str, group: GroupLog | None = None) -> None:
@@ -305,30 +379,34 @@ class _Replay:
             group.corrupt = group.corrupt or text
             # The damage belongs to a known group, so it casts no doubt on the others.
             for other in self._result.groups:
-                self._proved[other] = self._proved.get(other, 0) + 1
+                self._harmless_damage[other] = self._harmless_damage.get(other, 0) + 1
 
-    def _replay_segment(self, segment: WalSegment, limit: int | None, *, first: bool, newest: bool) -> None:
-        before = set(self._result.groups)
-        seen: set[int] = set()
-        damages = len(self._result.damage)
-        for offset, record, header in self._records(segment, limit, newest):
+    def _replay_segment(self, segment: WalSegment, known_end: int | None, *, is_oldest: bool, is_newest: bool) -> None:
+        groups_before = set(self._result.groups)
+        damage_before = len(self._result.damage)
+        groups_with_state: set[int] = set()
+        for offset, record, header in self._intact_records(segment, known_end, is_newest):
             if record.type in (STATE, CREATE):
-                seen.add(record.group)
-            self._apply(segment, offset, record, header, first)
-        if not first and damages == len(self._result.damage):
+                groups_with_state.add(record.group)
+            self._apply(segment, offset, record, header, is_oldest)
+        is_intact = len(self._result.damage) == damage_before
+        if is_intact and not is_oldest:
             # A group without a state record was removed, and its REMOVE record was in a damaged place.
-            for group in before - seen:
-                self._result.groups.pop(group, None)
-                self._discard_entries(group)
+            for group in groups_before - groups_with_state:
+                self._remove_group(group)
 
-    def _records(
-        self, segment: WalSegment, limit: int | None, newest: bool
+    def _intact_records(
+        self, segment: WalSegment, known_end: int | None, is_newest: bool
     ) -> Iterator[tuple[int, RecordHeader, bytes]]:
+        """Yield the offset, record header and data header of each intact record, and record the damage between them.
+
+        `known_end` is where the segment ends, if the next segment tells. Afterwards, `segment.tail` is the actual end.
+        """
         # Use the file's size, because the configured segment size may have changed.
         size = segment.file.size
-        end = size if limit is None or limit < 0 else min(limit, size)
+        end = size if known_end is None else min(known_end, size)
         reader = _Reader(segment.file, end)
-        identity = (segment.sequence, segment.salt)
+        identity = SegmentIdentity(segment.sequence, segment.salt)
         offset = 0
         while offset < end:
             record = reader.header(offset, identity)
@@ -336,28 +414,35 @@ class _Replay:
                 header = bytes(reader.view(offset + HEADER_SIZE, record.header_length))
                 yield offset, record, header
                 offset += record.length
-                continue
-            if (limit is None or limit < 0) and not _was_synced(reader, offset, record, identity):
-                if newest:
+            elif known_end is not None or _was_synced(reader, offset, record, identity):
+                offset = self._skip_damage(segment, reader, offset, record)
+            else:
+                # Nothing proves that a record was ever synced here, so this is the end of the segment.
+                if is_newest:
                     self._erase_torn_tail(segment, reader, offset)
                 break
-            where = f"{segment.file.name} offset {offset}"
-            if record is not None:
-                group = self._result.groups.get(record.group)
-                self._record_damage(f"the record of group {record.group} at {where} is damaged", group)
-                if group is not None:
-                    group.chain = record.chain
-                offset += record.length
-            else:
-                self._record_damage(f"the record at {where} is damaged")
-                following = reader.search(offset + ALIGN, identity)
-                offset = following[0] if following else end
         segment.tail = offset
+
+    def _skip_damage(self, segment: WalSegment, reader: _Reader, offset: int, record: RecordHeader | None) -> int:
+        """Report a corrupt record, and return the offset of the next one. `record` is its header, if that is intact."""
+        where = f"{segment.file.name} offset {offset}"
+        if record is not None:
+            log = self._result.groups.get(record.group)
+            self._record_damage(f"the record of group {record.group} at {where} is damaged", log)
+            if log is not None:
+                log.chain = record.chain
+            return offset + record.length
+        self._record_damage(f"the record at {where} is damaged")
+        following = reader.search(offset + ALIGN, SegmentIdentity(segment.sequence, segment.salt))
+        if following is None:
+            return reader.size
+        next_offset, _ = following
+        return next_offset
 
     def _erase_torn_tail(self, segment: WalSegment, reader: _Reader, offset: int) -> None:
         """Zero the remains of an unsynced write after `offset`, so that they can never look valid later."""
         end = offset
-        identity = (segment.sequence, segment.salt)
+        identity = SegmentIdentity(segment.sequence, segment.salt)
         found = reader.search(offset, identity)
         while found is not None:
             position, record = found
@@ -368,8 +453,8 @@ class _Replay:
                 segment.file.write(start, [bytes(min(MiB, end - start))])
             segment.file.sync()
 
-    def _apply(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, first: bool) -> None:
-        groups = self._result.groups
+    def _apply(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, is_oldest: bool) -> None:
+        """Replay one intact record. `is_oldest` tells whether it is in the oldest segment."""
         if record.type in (SEGMENT, BATCH):
             return
         if record.type > MAX_RECORD_TYPE:
@@ -378,73 +463,89 @@ class _Replay:
                 where=f"{segment.file.name} offset {offset}",
                 todo="Start this server with the newer version that wrote the log",
             )
-        group = record.group
         if record.type == REMOVE:
-            groups.pop(group, None)
-            self._discard_entries(group)
+            self._remove_group(record.group)
             return
-        log = groups.get(group)
-        if record.type == CREATE or log is None:
-            known = log is not None
-            log = groups[group] = GroupLog(group, self._files)
-            self._proved[group] = len(self._result.damage)
+        log = self._result.groups.get(record.group)
+        if record.type == CREATE:
+            is_duplicate = log is not None
+            log = self._add_group(record.group)
+            if is_duplicate:
+                log.corrupt = "the log has two creation records for the group"
+            self._apply_chained(segment, offset, record, header, log)
+        elif log is None:
+            log = self._add_group(record.group)
             if record.type == STATE:
                 log.load(unpack_state(header))
-                log.chain = record.chain
-                if not first:
-                    log.corrupt = log.corrupt or "the group's first records are damaged"
-                return
-            if record.type != CREATE:
-                log.corrupt = "the group's first records are damaged"
-                log.chain = record.chain
-                return
-            if known:
-                log.corrupt = "the log has two creation records for the group"
-        if record.type == STATE:
-            state = unpack_state(header)
-            if log.chain != record.chain or log.last_index != state.last_index:
-                log.corrupt = log.corrupt or f"a record before {segment.file.name} is damaged"
-            log.term = state.term
-            log.vote = state.vote
-            log.corrupt = log.corrupt or state.corrupt
-            log.chain = record.chain
+            # Only the state records of the oldest segment may introduce a group whose CREATE record is gone.
+            if record.type != STATE or not is_oldest:
+                log.corrupt = log.corrupt or "the group's first records are damaged"
+        elif record.type == STATE:
+            self._apply_state(segment, record, header, log)
         else:
-            if record.chain != (log.chain + 1) & MAX_CHAIN:
-                log.corrupt = log.corrupt or f"a record before {segment.file.name} offset {offset} is damaged"
-            log.chain = record.chain
-            if not log.corrupt:
-                try:
-                    self._change(segment, offset, record, header, log)
-                except NewerVersion:
-                    raise
-                except CurveError as error:
-                    log.corrupt = error.what
-        self._proved[group] = len(self._result.damage)
+            self._apply_chained(segment, offset, record, header, log)
+        log.chain = record.chain
+        # If the damage so far had destroyed a record of this group, the checks above would have marked it as corrupt.
+        self._harmless_damage[record.group] = len(self._result.damage)
+
+    def _add_group(self, group: int) -> GroupLog:
+        log = GroupLog(group, self._files)
+        self._result.groups[group] = log
+        return log
+
+    def _remove_group(self, group: int) -> None:
+        self._result.groups.pop(group, None)
+        self._discard_entries(group)
+
+    def _apply_state(self, segment: WalSegment, record: RecordHeader, header: bytes, log: GroupLog) -> None:
+        """Replay the STATE record of a known group, which must agree with the records that were replayed before."""
+        state = unpack_state(header)
+        if log.chain != record.chain or log.last_index != state.last_index:
+            log.corrupt = log.corrupt or f"a record before {segment.file.name} is damaged"
+        log.term = state.term
+        log.vote = state.vote
+        log.corrupt = log.corrupt or state.corrupt
+
+    def _apply_chained(
+        self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, log: GroupLog
+    ) -> None:
+        """Replay a record that must be the next in its group's chain. A corrupt group is no longer changed."""
+        if record.chain != (log.chain + 1) & MAX_CHAIN:
+            log.corrupt = log.corrupt or f"a record before {segment.file.name} offset {offset} is damaged"
+        if log.corrupt:
+            return
+        try:
+            self._change(segment, offset, record, header, log)
+        except NewerVersion:
+            raise
+        except CurveError as error:
+            log.corrupt = error.what
 
     def _change(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, log: GroupLog) -> None:
-        kind = record.type
+        """Make the change to a group's log that a record describes. Raises CurveError if it does not fit the log."""
+        record_type = record.type
         if record.kind == EXTERNAL:
             log.external.append(record.position)
-        if kind == ENTRY:
+        if record_type == ENTRY:
             log.append_position(record.position, record.term, segment.sequence, offset, record.length)
             if record.kind == CONFIG:
-                log.configs.append((record.position, unpack_membership(header)))
+                log.configs.append(LoggedMembership(record.position, unpack_membership(header)))
             segment.last[log.group] = record.position
-        elif kind == HARD:
+        elif record_type == HARD:
             log.set_hard(HardState(record.term, record.position))
-        elif kind in (COPY, COPIED, COPY_END):
+        elif record_type in (COPY, COPIED, COPY_END):
             self._copy(segment, offset, record, log)
-        elif kind == TRUNCATE:
+        elif record_type == TRUNCATE:
             self._copies.pop(log.group, None)
             log.truncate(record.position, record.term)
             for other in self._result.segments:
                 if other.last.get(log.group, 0) >= record.position:
                     other.last[log.group] = record.position - 1
-        elif kind == CREATE:
+        elif record_type == CREATE:
             log.create(unpack_membership(header))
-        elif kind == RESTORE_BEGIN:
-            log.pending = (record.position, record.term, unpack_membership(header))
-        elif kind == RESTORE:
+        elif record_type == RESTORE_BEGIN:
+            log.pending = PendingSnapshot(record.position, record.term, unpack_membership(header))
+        elif record_type == RESTORE:
             log.restore(record.position, record.term, unpack_membership(header))
             self._discard_entries(log.group)
 
@@ -457,12 +558,13 @@ class _Replay:
         index = record.position
         copies = self._copies.get(group)
         if record.type == COPY:
+            # A COPY record either continues the copies of an earlier segment or starts a new relocation.
             if copies is None or copies.next != index:
                 self._copies[group] = _Copies(index, record.term, segment.sequence)
         elif record.type == COPIED:
             if copies is None or copies.next != index:
                 raise Corruption(f"the relocated copy of Raft entry {index} is out of sequence in the write-ahead log")
-            copies.entries.append((record.term, segment.sequence << 32 | offset, record.length))
+            copies.entries.append(EntryCopy(record.term, pack_position(segment.sequence, offset), record.length))
             segment.last[group] = max(segment.last.get(group, 0), index)
         # If no copies were read, they were in segments that have been reclaimed.
         elif copies is not None:

@@ -14,8 +14,18 @@ from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.wal.appender import CopyProgress, LogAppender, WalBatch
 from curve_storage.consensus.wal.disk import Disk
-from curve_storage.consensus.wal.group_index import GroupLog
-from curve_storage.consensus.wal.record import BATCH, COPIED, COPY, COPY_END, HEADER_SIZE, TRUNCATE, record_length
+from curve_storage.consensus.wal.group_index import EntryMove, GroupLog
+from curve_storage.consensus.wal.record import (
+    BATCH,
+    COPIED,
+    COPY,
+    COPY_END,
+    HEADER_SIZE,
+    TRUNCATE,
+    pack_position,
+    record_length,
+    segment_of,
+)
 from curve_storage.consensus.wal.segment import release_copied
 
 
@@ -40,6 +50,7 @@ class RelocatingAppender(LogAppender):
         """
         size = self._config.segment_size
         lengths = [record_length(len(entry.header), len(entry.payload)) for entry in entries]
+        # The entries need a BATCH and a TRUNCATE record before them, and a BATCH record after them.
         total = 3 * HEADER_SIZE + sum(lengths)
         first = entries[0].index
         if log.group in self.relocating or entries[-1].index != log.last_index or first <= log.base_index:
@@ -50,6 +61,7 @@ class RelocatingAppender(LogAppender):
             return False
         if self._current.tail + total > size:
             return False
+        # The first write has the entries. It leaves a gap, and a number in the group's chain, for the TRUNCATE record.
         self._close_part()
         segment = self._current
         start = segment.tail
@@ -59,9 +71,10 @@ class RelocatingAppender(LogAppender):
         self._batch.parts.append((segment.file, segment.tail, self._buffers))
         moves = []
         for entry, length in zip(entries, lengths, strict=True):
-            moves.append((entry.index, log.position_of(entry.index), segment.sequence << 32 | segment.tail))
+            moves.append(self._move_to_tail(log, entry.index))
             self._write_entry(log, entry, length)
         self._close_part()
+        # The second write fills the gap. It starts only when the first has been synced.
         end = segment.tail
         segment.tail = start
         self._batch.parts.append((segment.file, start, self._buffers))
@@ -76,6 +89,10 @@ class RelocatingAppender(LogAppender):
         self._batch.moved.append((log, moves))
         self.relocating.add(log.group)
         return True
+
+    def _move_to_tail(self, log: GroupLog, index: int) -> EntryMove:
+        """Describe the move of an entry to the position at which the next record will be written."""
+        return EntryMove(index, log.position_of(index), pack_position(self._current.sequence, self._current.tail))
 
     def begin_copying(self, log: GroupLog) -> CopyProgress | None:
         """Start copying a group's still-needed entries to the end of the WAL, or resume a copy that ran out of space.
@@ -104,7 +121,7 @@ class RelocatingAppender(LogAppender):
             if segment.sequence != copying.segment:
                 copying.segment = segment.sequence
                 self._put(log, COPY, term=log.term_at(entry.index - 1), index=entry.index)
-            copying.moves.append((entry.index, log.position_of(entry.index), segment.sequence << 32 | segment.tail))
+            copying.moves.append(self._move_to_tail(log, entry.index))
             segment.last[group] = max(segment.last.get(group, 0), entry.index)
             self._write_entry(log, entry, length, COPIED)
         return len(entries)
@@ -136,7 +153,8 @@ class RelocatingAppender(LogAppender):
             self.relocating.discard(log.group)
         for copying in batch.copied:
             copying.log.move(copying.moves)
-            release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, copying.moves[0][2] >> 32)
+            first_segment = segment_of(copying.moves[0].new_position)
+            release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, first_segment)
             self.relocating.discard(copying.log.group)
 
     def _release_after(self, group: int, last: int) -> None:

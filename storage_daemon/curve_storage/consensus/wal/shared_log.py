@@ -20,7 +20,7 @@ from curve_storage.consensus.entry import HardState, LogEntry, pack_membership
 from curve_storage.consensus.payloads import PayloadWrite, external_entry
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import Disk, DiskFile
-from curve_storage.consensus.wal.group_index import GroupLog
+from curve_storage.consensus.wal.group_index import GroupLog, PendingSnapshot
 from curve_storage.consensus.wal.record import (
     CREATE,
     HARD,
@@ -175,7 +175,7 @@ class SharedLog(RelocatingAppender):
                 return True
             if not self._put(log, RESTORE_BEGIN, term=term, index=index, header=pack_membership(membership)):
                 return False
-            log.pending = (index, term, membership)
+            log.pending = PendingSnapshot(index, term, membership)
             return True
 
         self._run_or_queue(put)
