@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.client.cluster import Cluster
@@ -109,8 +109,12 @@ class PendingRequest:
         self.backoff: Backoff | None = None
 
 
-FailedAttempt = tuple[PendingRequest, int, CurveError]
-"""A failed attempt: the request's state, the session's generation when it was sent, and the error."""
+class FailedAttempt(NamedTuple):
+    """A failed attempt to send a request. `generation` is that of the session when it was sent."""
+
+    request: PendingRequest
+    generation: int
+    error: CurveError
 
 
 class CopysetClient:
@@ -297,11 +301,12 @@ class CopysetClient:
         session = self._session
         pending = PendingRequest(kind, self.route(group), self.deadline())
         self._pending[pending] = None
-        last = failure[2] if failure is not None else None
+        last_error = failure.error if failure is not None else None
         try:
             if failure is not None:
-                pending.member_id, pending.address = failure[0].member_id, failure[0].address
-                await self._handle_failure(pending, failure[1], failure[2])
+                pending.member_id = failure.request.member_id
+                pending.address = failure.request.address
+                await self._handle_failure(pending, failure.generation, failure.error)
             while True:
                 if self.fatal_error is not None:
                     raise self.fatal_error
@@ -309,7 +314,7 @@ class CopysetClient:
                     await self._find_leader(pending, Unavailable("the MDS has not reported the members of the copyset"))
                     continue
                 generation = session.generation
-                meta = pack(generation, last)
+                meta = pack(generation, last_error)
                 pending.sent_at = self._monotonic()
                 channel = self._channel(pending.address)
                 pending.future = future = channel.call(kind, meta, payload, timeout=self._attempt_timeout(pending))
@@ -317,13 +322,13 @@ class CopysetClient:
                 try:
                     reply = await future
                 except CurveError as error:
-                    last = error
+                    last_error = error
                 else:
                     self._record_success(pending)
                     if length != ANY_LENGTH and len(reply.payload) != length:
                         raise self.length_mismatch_error(group, length, len(reply.payload))
                     return reply
-                await self._handle_failure(pending, generation, last)
+                await self._handle_failure(pending, generation, last_error)
         finally:
             self._untrack(pending)
 

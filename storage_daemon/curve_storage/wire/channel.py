@@ -386,7 +386,8 @@ class Channel:
                 late.append(request_id)
             elif deadline < nearest:
                 nearest = deadline
-        self._sweeper, self._sweep_at = None, float("inf")
+        self._sweeper = None
+        self._sweep_at = float("inf")
         for request_id in late:
             future, _deadline = self.pending.pop(request_id)
             queued = self._waiting.pop(request_id, None)

@@ -32,6 +32,8 @@ _DIRECT_IO = 16
 
 # struct loop_info64: device inode rdevice offset sizelimit, number - - flags, names, key, init
 _INFO = Struct("<5Q4I64s64s32s2Q")
+_INFO_FLAGS = 8
+"""The position of the flags among the fields of `_INFO`."""
 _CONFIG = Struct(f"<II{_INFO.size}s64x")  # struct loop_config: fd, block size, info, reserved
 _MAX_ATTACH_ATTEMPTS = 64
 """How many free devices `attach` tries when other programs keep taking them first."""
@@ -114,8 +116,8 @@ def backing_file(device: LoopDevice) -> BackingFile | None:
             fcntl.ioctl(fd.number, _GET_STATUS, buffer)
     except (OSError, CurveError):
         return None
-    fields = _INFO.unpack(buffer)
-    return BackingFile((os.major(fields[0]), os.minor(fields[0])), fields[1])
+    backing_device, backing_ino, *_ = _INFO.unpack(buffer)
+    return BackingFile((os.major(backing_device), os.minor(backing_device)), backing_ino)
 
 
 def ensure_node(device: LoopDevice) -> None:
@@ -305,7 +307,7 @@ def _cancel_autoclear(device: LoopDevice) -> None:
         with _OpenDevice(device, os.O_RDONLY) as fd:
             fcntl.ioctl(fd.number, _GET_STATUS, buffer)
             fields = list(_INFO.unpack(buffer))
-            fields[8] &= ~_AUTOCLEAR
+            fields[_INFO_FLAGS] &= ~_AUTOCLEAR
             fcntl.ioctl(fd.number, _SET_STATUS, _INFO.pack(*fields))
     except (OSError, NotFound):
         # The device has been unbound in the meantime.

@@ -81,7 +81,9 @@ def describe_file(path: Path) -> FileReport:
     )
     if found is not None:
         stack, layer = found
-        report.chunk, report.birth, report.owned = stack.chunk, layer.birth, _format_blocks(layer.owned)
+        report.chunk = stack.chunk
+        report.birth = layer.birth
+        report.owned = _format_blocks(layer.owned)
         if stack.origin is not None:
             report.origin = f"{stack.origin.volume}@{stack.origin.snapshot}:{stack.origin.chunk:016x}"
     return report

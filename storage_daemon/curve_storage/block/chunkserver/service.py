@@ -174,8 +174,8 @@ class ChunkService:
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
         total = 0
-        for extent in extents:
-            total += extent[3]
+        for _chunk, _seq, _offset, length in extents:
+            total += length
         if len(request.payload) != total:
             raise InvalidArgument(
                 f"the payload has {len(request.payload)} bytes, but the request header specifies {total}"
@@ -185,9 +185,10 @@ class ChunkService:
             return
         on_done = partial(self._on_written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
-        files = [extent[0] for extent in extents]
+        files = [chunk for chunk, _seq, _offset, _length in extents]
         if meta.sn or meta.volume in copyset.layers.volumes:
-            files = [_destination(copyset, meta, extent[0], extent[2], extent[3]) for extent in extents]
+            # After a snapshot or in a clone, a write can go to a layer file instead of the chunk file.
+            files = [_destination(copyset, meta, chunk, offset, length) for chunk, _seq, offset, length in extents]
         if self._notices or self._with_deferred_writes:
             self.space.check(copyset, files)
         new = {file for file in files if not copyset.chunks.exists(file)}

@@ -30,6 +30,17 @@ class Rates:
     write_bps: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """The values of the counters at a monotonic time."""
+
+    time: float
+    reads: int
+    writes: int
+    bytes_read: int
+    bytes_written: int
+
+
 class IoStatistics:
     """The cumulative read and write counters of a chunkserver."""
 
@@ -37,7 +48,7 @@ class IoStatistics:
         self._read_bytes = _bytes.labels("read").inc
         self._write_bytes = _bytes.labels("write").inc
         self.reads = self.writes = self.bytes_read = self.bytes_written = 0
-        self._last: tuple[float, int, int, int, int] | None = None
+        self._last: _Sample | None = None
 
     def record_read(self, length: int, seconds: float, count: int) -> None:
         """Record `count` reads of `length` bytes in total that were answered together after `seconds`."""
@@ -57,11 +68,16 @@ class IoStatistics:
         This runs for every heartbeat and also updates the Prometheus byte counters, which are too expensive to update
         for each request.
         """
-        current = (now, self.reads, self.writes, self.bytes_read, self.bytes_written)
         last = self._last
-        self._last = current
-        self._read_bytes(self.bytes_read - (last[3] if last else 0))
-        self._write_bytes(self.bytes_written - (last[4] if last else 0))
-        if last is None or now <= last[0]:
+        self._last = _Sample(now, self.reads, self.writes, self.bytes_read, self.bytes_written)
+        self._read_bytes(self.bytes_read - (last.bytes_read if last else 0))
+        self._write_bytes(self.bytes_written - (last.bytes_written if last else 0))
+        if last is None or now <= last.time:
             return Rates()
-        return Rates(*(int((new - old) / (now - last[0])) for new, old in zip(current[1:], last[1:], strict=True)))
+        seconds = now - last.time
+        return Rates(
+            read_iops=int((self.reads - last.reads) / seconds),
+            write_iops=int((self.writes - last.writes) / seconds),
+            read_bps=int((self.bytes_read - last.bytes_read) / seconds),
+            write_bps=int((self.bytes_written - last.bytes_written) / seconds),
+        )

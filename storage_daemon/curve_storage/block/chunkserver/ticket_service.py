@@ -108,7 +108,9 @@ class TicketService:
             raise _refusal("expired", "the ticket has expired")
         if before > offset or offset + length + after > ticket.length:
             raise _refusal("range", "the range is outside the ticket")
-        if not length or (offset | before | after | (length if after else 0)) & _MASK:
+        # The range may end within a block, unless a margin follows it.
+        is_misaligned = (offset | before | after) & _MASK or (after and length & _MASK)
+        if not length or is_misaligned:
             raise InvalidArgument(
                 f"read refused: the range is empty or not aligned to blocks of {BLOCK_SIZE} bytes",
                 todo="Upgrade the client",
@@ -140,7 +142,7 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
         places = locate(copyset, meta.chunk, meta.volume, PRESENT, blocks)
         if len(places) != 1:
             return _NO_CHECKSUMS
-        file = places[0][0]
+        file, _ = places[0]
     chunk = copyset.chunks.get(file)
     # While writes wait for disk space, the file still has the checksums of earlier data.
     if chunk is None or (copyset.has_deferred_writes and file in copyset.deferred):

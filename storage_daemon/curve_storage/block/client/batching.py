@@ -188,7 +188,7 @@ class BatchingDataPath(DataPath):
             error = self.calls.length_mismatch_error(batch.group, batch.size, len(data))
         # A channel reports only CurveErrors.
         assert isinstance(error, CurveError)
-        self._retry_individually(batch, (pending, batch.generation, error))
+        self._retry_individually(batch, FailedAttempt(pending, batch.generation, error))
 
     def _complete_writes(self, batch: Batch) -> None:
         sequence = self.sequence(batch.group)
@@ -225,10 +225,14 @@ class BatchingDataPath(DataPath):
                 )
             else:
                 # The unrestored blocks may be those of another read in the batch.
-                is_own = failure is None or not isinstance(failure[2], NotRestored)
+                is_own = failure is None or not isinstance(failure.error, NotRestored)
                 data = await self.read(group, chunk, offset, length, failure if is_own else None)
         except ChunkNotExist as error:
-            data, problem = (b"", error) if writes else (bytes(request.length), None)
+            if writes:
+                problem = error
+            else:
+                # A chunk that was never written reads as zeros.
+                data = bytes(request.length)
         except BaseException as error:
             problem = error
         if sequence is not None:

@@ -46,11 +46,11 @@ def chunks_of(segment: mds_pb2.Segment) -> Chunks:
 
 def pack(chunks: Chunks) -> bytes:
     """Encode a segment's (Raft group, chunk ID) list for the cache, compactly if the chunk IDs are consecutive."""
-    first = chunks[0][1]
-    pool = split_group(chunks[0][0])[0]
+    first_group, first = chunks[0]
+    pool, _ = split_group(first_group)
     places = [split_group(group) for group, _ in chunks]
     ids = [chunk for _, chunk in chunks]
-    if ids == list(range(first, first + len(ids))) and all(place[0] == pool for place in places):
+    if ids == list(range(first, first + len(ids))) and all(other_pool == pool for other_pool, _ in places):
         return _COMPACT_LAYOUT.pack(pool, first, *(copyset for _, copyset in places))
     return _GENERAL_LAYOUT.pack(*(group for group, _ in chunks), *ids)
 

@@ -304,7 +304,9 @@ class SharedVolume:
             if self._session is not None:
                 session.throttled_seconds = self._session.throttled_seconds
                 self._tasks.spawn(self._session.close(grace=0.0))
-            self._session, self._opened_at, self._stall_reason = session, self._cluster.clock.monotonic(), None
+            self._session = session
+            self._opened_at = self._cluster.clock.monotonic()
+            self._stall_reason = None
             self._read_only_sessions += session.read_only
             self._session_changed.set()
             ended = asyncio.Event()

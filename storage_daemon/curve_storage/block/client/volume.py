@@ -243,7 +243,8 @@ class BlockVolume:
             return False
         if self._cipher is not None:
             done = self._cipher.decrypting(offset, done)
-        self._data.start_read(location[0], BatchedRequest(location[1], offset & _CHUNK_MASK, length, b"", done))
+        group, chunk = location
+        self._data.start_read(group, BatchedRequest(chunk, offset & _CHUNK_MASK, length, b"", done))
         return True
 
     def start_write(self, offset: int, data: Buffer, done: CompletionCallback) -> bool:
@@ -251,10 +252,11 @@ class BlockVolume:
 
         `data` must not change until `done` is called.
         """
+        # This path cannot wait for a range that is locked exclusively, as it is during a write to a part of a block.
+        if self.read_only or self._range_lock.exclusive_count:
+            return False
         length = len(data)
-        location = (
-            None if self.read_only or self._range_lock.exclusive_count else self._fast_path_target(offset, length)
-        )
+        location = self._fast_path_target(offset, length)
         if location is None:
             return False
         if self._cipher is not None:
@@ -265,7 +267,8 @@ class BlockVolume:
             self._range_lock.release(key)
             done(result, error)
 
-        self._data.start_write(location[0], BatchedRequest(location[1], offset & _CHUNK_MASK, length, data, ended))
+        group, chunk = location
+        self._data.start_write(group, BatchedRequest(chunk, offset & _CHUNK_MASK, length, data, ended))
         return True
 
     def submit(self) -> None:

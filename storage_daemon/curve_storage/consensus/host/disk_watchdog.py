@@ -28,7 +28,8 @@ class DiskWatchdog:
         """Start times of the background disk operations in progress, such as checkpoints, oldest first."""
 
     def on_batch_start(self) -> None:
-        self._batch, self._batch_began = True, self._monotonic()
+        self._batch = True
+        self._batch_began = self._monotonic()
 
     def on_batch_end(self) -> None:
         self._batch = False

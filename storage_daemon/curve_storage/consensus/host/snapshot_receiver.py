@@ -173,7 +173,8 @@ class SnapshotReceiver:
                     where=f"group {commit.group}",
                 )
             if commit.advanced is not None:
-                incoming.begin, incoming.membership = commit.advanced, unpack_membership(commit.advanced.membership)
+                incoming.begin = commit.advanced
+                incoming.membership = unpack_membership(commit.advanced.membership)
             incoming.committing = True
             try:
                 index = await self._install(incoming)

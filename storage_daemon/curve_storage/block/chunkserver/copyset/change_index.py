@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -37,6 +37,13 @@ _MAX_INTERVALS = 8
 """How many intervals between Raft snapshots are tracked separately."""
 
 
+class _Interval(NamedTuple):
+    """The blocks that changed after the log index `since` and before the next interval, as a mask for each chunk."""
+
+    since: int
+    blocks: dict[int, int]
+
+
 class ChangedBlocks:
     """An in-memory record of the blocks that changed since recent Raft snapshots began.
 
@@ -49,7 +56,7 @@ class ChangedBlocks:
     def __init__(self) -> None:
         self._newest: dict[int, int] = {}
         """The current interval: for each chunk, a bit mask of its changed blocks."""
-        self._intervals: list[tuple[int, dict[int, int]]] = []
+        self._intervals: list[_Interval] = []
         """The intervals, oldest first, each with the log index after which it begins."""
         self.active_snapshots = 0
         """The number of Raft snapshots that are being sent."""
@@ -60,9 +67,9 @@ class ChangedBlocks:
 
         The oldest set is dropped if there are too many.
         """
-        if not self._intervals or self._intervals[-1][0] < applied:
+        if not self._intervals or self._intervals[-1].since < applied:
             self._newest = {}
-            self._intervals = [*self._intervals[1 - _MAX_INTERVALS :], (applied, self._newest)]
+            self._intervals = [*self._intervals[1 - _MAX_INTERVALS :], _Interval(applied, self._newest)]
 
     def record(self, chunk: int, offset: int, length: int) -> None:
         """Record that a byte range of a chunk has changed."""
@@ -72,7 +79,7 @@ class ChangedBlocks:
 
     def covers(self, after: int) -> bool:
         """Return whether the record of changed blocks reaches back to the Raft log index `after`."""
-        return bool(self._intervals) and self._intervals[0][0] <= after
+        return bool(self._intervals) and self._intervals[0].since <= after
 
     def changed_runs(self, chunk: int, after: int, first: int, count: int) -> list[tuple[int, int]]:
         """Return which of a chunk's `count` blocks from block `first` on changed after the Raft log index `after`.

@@ -229,7 +229,9 @@ class ExternalPayloads:
             return entry.header, data, 0
         missing = sum(1 << block for block in wrong)
         view = memoryview(data)
-        intact = extents((mask_of(meta.offset, meta.length) ^ missing) >> meta.offset // BLOCK_SIZE)
+        # The masks count blocks from the start of the chunk, but `data` starts at the first block of the write.
+        intact_blocks = mask_of(meta.offset, meta.length) ^ missing
+        intact = extents(intact_blocks >> (meta.offset // BLOCK_SIZE))
         payload = b"".join([view[at : at + size] for at, size in intact])
         return commands.incomplete_write(meta, missing), payload, missing
 
@@ -279,7 +281,8 @@ def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
         return ALL_BLOCKS if op == commands.DELETE else mask_of(other.offset, other.length)
     if op == commands.WRITEV:
         blocks = 0
-        for chunk, _, offset, length in commands.parse_vector(entry.header)[1]:
+        _, writes = commands.parse_vector(entry.header)
+        for chunk, _, offset, length in writes:
             if chunk == write.chunk:
                 blocks |= mask_of(offset, length)
         return blocks

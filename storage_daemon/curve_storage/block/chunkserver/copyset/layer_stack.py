@@ -168,9 +168,11 @@ def decode_stack(encoded: bytes) -> LayerStack:
         layer = Layer(file, birth)
         masks = [to_mask(bitmap) for bitmap in bitmaps]
         if is_layer(file):
-            layer.assign(masks[0], masks[1] ^ masks[0], masks[2] ^ masks[0])
+            owned, data_difference, stored_difference = masks
+            layer.assign(owned, data_difference ^ owned, stored_difference ^ owned)
         else:
-            layer.assign(masks[0] ^ ALL_BLOCKS, masks[0] ^ ALL_BLOCKS, 0)
+            owned = masks[0] ^ ALL_BLOCKS
+            layer.assign(owned, owned, 0)
         stack.layers.append(layer)
     return stack
 

@@ -110,6 +110,19 @@ class CopysetContext:
         """The source of blocks from other replicas. It is None until the network has been set up."""
 
 
+class _AcceptedWrite:
+    """A write that `apply` has accepted, but has not yet written to its chunk or layer file."""
+
+    __slots__ = ("data", "file", "offset", "sn", "volume")
+
+    def __init__(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None:
+        self.file = file
+        self.volume = volume
+        self.sn = sn
+        self.offset = offset
+        self.data = data
+
+
 class Copyset:
     """One replica of a copyset. It implements `consensus.api.StateMachine`."""
 
@@ -134,8 +147,7 @@ class Copyset:
         self._durable = 0
         self._meta_corrupt = False
         self._emptied: set[int] = set()
-        # Writes that `apply` accepted but has not yet written to their chunks: (chunk, volume, sn, offset, data).
-        self._unwritten: list[tuple[int, int, int, int, Buffer]] = []
+        self._unwritten: list[_AcceptedWrite] = []
         self.changes = change_index.ChangeIndex()
         self.deferred = DeferredWrites()
         self.has_deferred_writes = False
@@ -206,23 +218,25 @@ class Copyset:
         changed = self.changes.last
         recent = self.changes.recent
         has_layers = self.layers.file_count > 0
-        for position, (chunk_id, volume, sn, offset, data) in enumerate(unwritten):
-            changed[chunk_id] = applied
+        for position, write in enumerate(unwritten):
+            changed[write.file] = applied
             if recent is not None:
-                recent.record(chunk_id, offset, len(data))
-            chunk = for_write(chunk_id, volume, sn)
+                recent.record(write.file, write.offset, len(write.data))
+            chunk = for_write(write.file, write.volume, write.sn)
             if (
                 chunk is None
-                or (has_layers and not self.chunks.has_space(chunk, offset, len(data)))
-                or not chunk.write(offset, data)
+                or (has_layers and not self.chunks.has_space(chunk, write.offset, len(write.data)))
+                or not chunk.write(write.offset, write.data)
             ):
+                # The disk is full, so this write and the later ones may have to wait for space.
                 return self._write_or_defer_all(unwritten[position:])
 
     # ---- Deferred writes, when the disk is full
 
-    def _write_or_defer_all(self, unwritten: list[tuple[int, int, int, int, Buffer]]) -> None:
-        for chunk_id, volume, sn, offset, data in unwritten:
-            self._write_or_defer(chunk_id, ChunkChange(volume, sn, offset, len(data), data))
+    def _write_or_defer_all(self, unwritten: list[_AcceptedWrite]) -> None:
+        for write in unwritten:
+            change = ChunkChange(write.volume, write.sn, write.offset, len(write.data), write.data)
+            self._write_or_defer(write.file, change)
 
     def _write_or_defer(self, chunk_id: int, change: ChunkChange) -> None:
         """Apply a write or discard to its chunk file, or keep it in memory if there is no disk space.
@@ -340,7 +354,7 @@ class Copyset:
             if not is_layer(chunk_id) and (self.chunks.exists(chunk_id) or chunk_id in self.deferred):
                 self.payloads.on_discard(chunk_id, self.applied + 1)
         # A write can empty a layer that an earlier write of the same batch has yet to create.
-        self._unwritten[:] = [write for write in self._unwritten if write[0] not in files]
+        self._unwritten[:] = [write for write in self._unwritten if write.file not in files]
         if self.has_deferred_writes:
             for chunk_id in files:
                 self.deferred.drop(chunk_id)
@@ -372,6 +386,7 @@ class Copyset:
             meta = commands.parse_chunk_meta(header)
             refusal = self._mutate(index, term, header, meta, payload)
             return self.holds.wrap(meta.volume, refusal) if self.holds.active else refusal
+        # The commands below can read or delete files, so the writes before them must have reached those files.
         self.flush_applied()
         if op in layer_commands.OPERATIONS:
             return layer_commands.apply(self, op, header, payload)
@@ -402,7 +417,7 @@ class Copyset:
         if op == commands.ALLOCATE or op == commands.ALLOCATE_UNRESTORED:
             generation, pairs = commands.parse_allocate(header, payload)
             # A request that was delayed past the deletion of its volume must not leave entries behind.
-            live = [pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED]
+            live = [(chunk, owner) for chunk, owner in pairs if self.writers.epoch(owner) != DELETED]
             self.allocations.add(live, op == commands.ALLOCATE_UNRESTORED, generation)
             return None
         error = commands.unknown_command_error(header)
@@ -463,7 +478,7 @@ class Copyset:
             elif layered:
                 self.layers.write(self, meta.chunk, meta.volume, meta.offset, payload)
             else:
-                self._unwritten.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
+                self._unwritten.append(_AcceptedWrite(meta.chunk, meta.volume, meta.sn, meta.offset, payload))
             return None
         self.flush_applied()
         if op == commands.INCOMPLETE_WRITE:
@@ -516,8 +531,9 @@ class Copyset:
         layered = sn != 0 or volume in self.layers.volumes
         if layered:
             # A writer must not be able to leave an entry in a copyset in which its volume has no chunks.
-            if not self.allocations.permits(extents[0][0], volume):
-                return self._not_allocated(extents[0][0], volume, epoch, generation)
+            first_chunk, _seq, _offset, _length = extents[0]
+            if not self.allocations.permits(first_chunk, volume):
+                return self._not_allocated(first_chunk, volume, epoch, generation)
             if (outdated := self._check_sn(meta)) is not None:
                 return outdated
         start = 0
@@ -533,7 +549,7 @@ class Copyset:
                 if layered:
                     self.layers.write(self, chunk_id, volume, offset, payload[start:end])
                 else:
-                    unwritten.append((chunk_id, volume, sn, offset, payload[start:end]))
+                    unwritten.append(_AcceptedWrite(chunk_id, volume, sn, offset, payload[start:end]))
             start = end
         return refusal
 
@@ -552,7 +568,7 @@ class Copyset:
 
     def write_file(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None:
         """Queue a committed write to a chunk file or layer file. `flush_applied` performs the queued writes later."""
-        self._unwritten.append((file, volume, sn, offset, data))
+        self._unwritten.append(_AcceptedWrite(file, volume, sn, offset, data))
 
     def discard_in_file(self, file: int, volume: int, sn: int, offset: int, length: int) -> None:
         """Make a range of a chunk file read as zeros, or delete the file if the range covers it."""

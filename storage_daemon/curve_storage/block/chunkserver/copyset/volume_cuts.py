@@ -65,7 +65,8 @@ class VolumeCuts(msgspec.Struct):
         # A deleted snapshot cannot come back, because its blocks may have been overwritten.
         known = set(self.live)
         listed = {snapshot for snapshot in request.live if snapshot in known or snapshot >= self.confirmed_sn}
-        self.sn, self.confirmed_sn = max(self.sn, request.sn), max(self.confirmed_sn, request.sn)
+        self.sn = max(self.sn, request.sn)
+        self.confirmed_sn = max(self.confirmed_sn, request.sn)
         self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
         self.version = request.version
         self.hold_ms = request.hold_ms
@@ -79,12 +80,15 @@ class VolumeCuts(msgspec.Struct):
         That is the first command after which no write could carry the sequence number `version`.
         """
         position = bisect_left(self.stamps, (version + 1, b""))
-        return self.stamps[position][1] if position < len(self.stamps) else b""
+        if position == len(self.stamps):
+            return b""
+        _, stamp = self.stamps[position]
+        return stamp
 
     def keep_stamps(self, versions: Iterable[int]) -> None:
         """Forget the random IDs (stamps) of snapshot commands, except those that made these chunk versions final."""
         needed = set(map(self.stamp_of, versions))
-        self.stamps = [each for each in self.stamps if each[1] and each[1] in needed]
+        self.stamps = [(sn, stamp) for sn, stamp in self.stamps if stamp and stamp in needed]
 
 
 def decode_volumes(encoded: bytes) -> dict[int, VolumeCuts]:

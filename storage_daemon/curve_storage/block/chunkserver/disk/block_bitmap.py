@@ -33,10 +33,12 @@ def block_runs(blocks: Iterable[int], max_blocks: int) -> list[tuple[int, int]]:
     """Group block numbers into (first block, count) runs of at most `max_blocks`."""
     result: list[tuple[int, int]] = []
     for block in sorted(set(blocks)):
-        if result and result[-1][0] + result[-1][1] == block and result[-1][1] < max_blocks:
-            result[-1] = (result[-1][0], result[-1][1] + 1)
-        else:
-            result.append((block, 1))
+        if result:
+            first, count = result[-1]
+            if first + count == block and count < max_blocks:
+                result[-1] = (first, count + 1)
+                continue
+        result.append((block, 1))
     return result
 
 

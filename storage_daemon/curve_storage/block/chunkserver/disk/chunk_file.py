@@ -360,14 +360,18 @@ class ChunkFile:
         block = offset >> _SHIFT
         table = self.table
         bad = self.bad
+        # In the table, 0 marks a block without data, so a checksum of 0 is stored as 1.
         if len(data) == BLOCK_SIZE:
             entry = table[block]
             if entry and (crc32c(data) or 1) == entry:
                 return []
             if not entry and data is ZERO_BLOCK:
                 return []
-        elif (whole := combine_checksums(table[block : block + (len(data) >> _SHIFT)])) >= 0 and whole == crc32c(data):
-            return []
+        else:
+            # One checksum over all blocks is faster than one for each. Check them singly only if that fails.
+            expected = combine_checksums(table[block : block + (len(data) >> _SHIFT)])
+            if expected >= 0 and expected == crc32c(data):
+                return []
         failed = []
         view = memoryview(data)
         for number, position in enumerate(range(0, len(data), BLOCK_SIZE), block):

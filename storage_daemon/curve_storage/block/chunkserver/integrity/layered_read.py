@@ -88,11 +88,12 @@ async def read_places(copyset: Copyset, places: list[tuple[int, int]], blocks: i
     slow: list[tuple[int, int, memoryview]] = []
     for file, mask in places:
         for offset, length in extents(mask):
+            # The result has only the requested blocks, so count those that precede this extent.
             start = (blocks & mask_of(0, offset)).bit_count() * BLOCK_SIZE
             target = memoryview(data)[start : start + length]
             if not read_into(copyset, file, offset, target):
                 slow.append((file, offset, target))
-    await gather_all([_fill(copyset, each[0], each[1], each[2], repairer) for each in slow])
+    await gather_all([_fill(copyset, file, offset, target, repairer) for file, offset, target in slow])
     return data
 
 

@@ -142,7 +142,8 @@ class Repairer:
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
-        (since,), replacements = copyset.chunks.unchanged_since_indexes([chunk]), copyset.chunks.replacements
+        (since,) = copyset.chunks.unchanged_since_indexes([chunk])
+        replacements = copyset.chunks.replacements
         try:
             entries, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
         except Corruption:

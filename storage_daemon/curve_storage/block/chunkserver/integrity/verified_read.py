@@ -207,13 +207,15 @@ async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length:
     for block in range(first, first + count, 256):
         window = min(256, first + count - block)
         try:
-            parts += (await repairer.fetch(copyset, chunk_id, block, window))[1]
+            _, data = await repairer.fetch(copyset, chunk_id, block, window)
+            parts += data
             continue
         except Corruption:
             pass
         # No single replica has the whole range intact, so fetch each block from any replica that has it.
         for single_block in range(block, block + window):
-            parts += (await repairer.fetch(copyset, chunk_id, single_block, 1))[1]
+            _, data = await repairer.fetch(copyset, chunk_id, single_block, 1)
+            parts += data
     if not copyset.chunks.exists(chunk_id):
         raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
     return parts

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -23,6 +23,12 @@ _MAX_ENTRIES: Final = 10_000
 FileQuery = Callable[[int, "Copyset", int], Awaitable[bool]]
 
 
+class _PeerChunk(NamedTuple):
+    member_id: int
+    group: int
+    chunk: int
+
+
 class PeerChunkCache:
     """Remembers which chunks already have a file on a full peer, which can therefore still accept writes to them.
 
@@ -31,13 +37,13 @@ class PeerChunkCache:
 
     def __init__(self, query: FileQuery) -> None:
         self._query = query
-        self._confirmed_at: dict[tuple[int, int, int], float] = {}
-        """For each (member, group, chunk), the time of the last query that found the file."""
-        self._queries: dict[tuple[int, int, int], asyncio.Task[None]] = {}
+        self._confirmed_at: dict[_PeerChunk, float] = {}
+        """The time of the last query that found the file."""
+        self._queries: dict[_PeerChunk, asyncio.Task[None]] = {}
 
     def has_file(self, member_id: int, copyset: Copyset, chunk: int) -> bool:
         """Return whether the member is known to have a file for the chunk, and refresh the entry if it is old."""
-        key = (member_id, copyset.group, chunk)
+        key = _PeerChunk(member_id, copyset.group, chunk)
         loop = asyncio.get_running_loop()
         age = loop.time() - self._confirmed_at.get(key, float("-inf"))
         if age > _REFRESH_AFTER and key not in self._queries:
@@ -45,9 +51,9 @@ class PeerChunkCache:
             task.add_done_callback(lambda _: self._queries.pop(key, None))
         return age <= _EXPIRE_AFTER
 
-    async def _refresh(self, key: tuple[int, int, int], copyset: Copyset) -> None:
+    async def _refresh(self, key: _PeerChunk, copyset: Copyset) -> None:
         now = asyncio.get_running_loop().time()
-        if await self._query(key[0], copyset, key[2]):
+        if await self._query(key.member_id, copyset, key.chunk):
             if len(self._confirmed_at) >= _MAX_ENTRIES:
                 self._confirmed_at.clear()
             self._confirmed_at[key] = now

@@ -102,7 +102,8 @@ class SpaceNotices:
 
     def block(self, volumes: Iterable[int], nearly_full: Iterable[int]) -> None:
         """Deny these volumes more space on the nearly full chunkservers, until the next call. The MDS chooses both."""
-        self._blocked_volumes, self._nearly_full = frozenset(volumes), frozenset(nearly_full)
+        self._blocked_volumes = frozenset(volumes)
+        self._nearly_full = frozenset(nearly_full)
 
     def check_growth(self, copyset: Copyset, volume: int) -> None:
         """Raise NoSpace if the volume may not take more space on one of the copyset's disks."""
