@@ -71,13 +71,8 @@ async def _getattr(ops: Operations, request: Request, ino: int, body: memoryview
 
 
 async def _setattr(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
-    fields = abi.SETATTR_IN.unpack_from(body)
-    valid = fields[0]
-    size = fields[3]
-    mtime = fields[6]
-    mode = fields[11]
-    uid = fields[13]
-    gid = fields[14]
+    valid, _, _handle, size, _lock_owner, _atime, mtime, _ctime, *rest = abi.SETATTR_IN.unpack_from(body)
+    _atime_ns, _mtime_ns, _ctime_ns, mode, _, uid, gid, _ = rest
     requested = Attributes(inode=ino, mode=mode, size=size, uid=uid, gid=gid, time=float(mtime))
     return _attribute_reply(ops, await ops.setattr(request, ino, abi.SetAttr(valid), requested))
 
@@ -92,8 +87,8 @@ async def _opendir(ops: Operations, request: Request, ino: int, body: memoryview
 
 
 async def _readdir(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
-    fields = abi.IO_IN.unpack_from(body)
-    return encode_entries(await ops.readdir(request, ino, fields[1]), fields[1], fields[2])
+    _handle, offset, size = abi.IO_IN_START.unpack_from(body)
+    return encode_entries(await ops.readdir(request, ino, offset), offset, size)
 
 
 async def _fsync(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:

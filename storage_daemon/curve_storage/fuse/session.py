@@ -48,6 +48,8 @@ _MAX_BATCH: Final = 32
 _MAX_BUSY_POLLS: Final = 60
 # How many times busy polling is skipped after it found no request.
 _BUSY_POLL_COOLDOWN: Final = 2
+_IN_HEADER_SIZE: Final = 40
+"""The size of `abi.IN_HEADER`, as a literal, which compiled code inlines."""
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -61,7 +63,8 @@ DEFAULT_SLABS: Final = 8
 
 
 def _id_of(request: bytes) -> int:
-    return int(_in_header(request)[2])
+    _length, _opcode, fuse_request_id, _ino = _in_header(request)
+    return int(fuse_request_id)
 
 
 class _FastRequest:
@@ -83,6 +86,22 @@ class _FastRequest:
 
     def cancel(self) -> None:
         self.session.on_fast_cancelled(self)
+
+
+class _RunningRequest:
+    """A request that has been read but not finished.
+
+    Attributes:
+        started: When it was read, in monotonic seconds.
+        runner: The task or callback that completes it. It is None while the request runs eagerly, without a task.
+    """
+
+    __slots__ = ("opcode", "runner", "started")
+
+    def __init__(self, started: float, opcode: int, runner: asyncio.Task[None] | _FastRequest | None) -> None:
+        self.started = started
+        self.opcode = opcode
+        self.runner = runner
 
 
 class FuseSession:
@@ -139,11 +158,8 @@ class FuseSession:
         self._earlier_long_running: list[int] = []
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
-        self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _FastRequest | None]] = {}
-        """For each request in progress: its start time, its opcode, and the task or `_FastRequest` that runs it.
-
-        The last is None while the request runs eagerly, without a task.
-        """
+        self._inflight: dict[int, _RunningRequest] = {}
+        """The requests in progress, by ID."""
         self._run_eagerly = ops.run_eagerly
         self._pauses = 0
         self._polls_to_skip = 0
@@ -199,7 +215,8 @@ class FuseSession:
     def abandon(self) -> None:
         """Cancel the requests in flight without answering them, so that the next process receives them again."""
         self.withhold_errors = True
-        for _, _, task in list(self._inflight.values()):
+        for running in list(self._inflight.values()):
+            task = running.runner
             if task is not None:
                 task.cancel()
 
@@ -222,8 +239,8 @@ class FuseSession:
 
     def oldest_request_age(self) -> float:
         """Return the age in seconds of the oldest request in flight, or 0 if there is none."""
-        for started, _, _ in self._inflight.values():
-            return self._now() - started
+        for oldest in self._inflight.values():
+            return self._now() - oldest.started
         return 0.0
 
     def invalidate_attributes(self, inode: int) -> None:
@@ -377,11 +394,11 @@ class FuseSession:
             if self._keeps_requests and opcode in self._answered_later:
                 self._keep(fuse_request_id, length, opcode, space)
             if opcode == _READ:
-                handle, offset, size = _io_in(header, 40)
+                handle, offset, size = _io_in(header, _IN_HEADER_SIZE)
                 started = now()
                 fast_request = _FastRequest(self, fuse_request_id, size, None)
                 if ops.start_read(ino, handle, offset, size, fast_request.done):
-                    inflight[fuse_request_id] = (started, opcode, fast_request)
+                    inflight[fuse_request_id] = _RunningRequest(started, opcode, fast_request)
                     if self._is_alone():
                         return
                 else:
@@ -389,12 +406,12 @@ class FuseSession:
                     work = self._read(request, fuse_request_id, ino, handle, offset, size, started)
                     self._start_request(fuse_request_id, opcode, started, work)
             elif opcode == _WRITE:
-                handle, offset, size = _io_in(header, 40)
+                handle, offset, size = _io_in(header, _IN_HEADER_SIZE)
                 started = now()
                 lease = pool.take(size)
                 fast_request = _FastRequest(self, fuse_request_id, size, lease)
                 if ops.start_write(ino, handle, offset, lease.data, fast_request.done):
-                    inflight[fuse_request_id] = (started, opcode, fast_request)
+                    inflight[fuse_request_id] = _RunningRequest(started, opcode, fast_request)
                     if self._is_alone():
                         return
                 else:
@@ -402,8 +419,9 @@ class FuseSession:
                     work = self._write(request, fuse_request_id, ino, handle, offset, lease, started)
                     self._start_request(fuse_request_id, opcode, started, work)
             else:
+                # The body starts in the header buffer and, if it is long, continues in the data buffer.
                 inside = length - len(header)
-                body = bytes(header[40:length]) + (bytes(space[:inside]) if inside > 0 else b"")
+                body = bytes(header[_IN_HEADER_SIZE:length]) + (bytes(space[:inside]) if inside > 0 else b"")
                 self._dispatch(opcode, fuse_request_id, ino, memoryview(body))
             if not self._reading:
                 return
@@ -433,7 +451,8 @@ class FuseSession:
         """Copy a request that this process will not answer, before its buffer is reused."""
         kept = self._kept.pop(fuse_request_id, None)
         if kept is not None:
-            self._kept_withheld[fuse_request_id] = kept[0] + bytes(kept[1])
+            head, rest = kept
+            self._kept_withheld[fuse_request_id] = head + bytes(rest)
 
     def _should_poll_again(self, tries: int) -> bool:
         """Return whether to retry an empty read immediately instead of waiting on the event loop.
@@ -453,10 +472,10 @@ class FuseSession:
     def _start_request(
         self, fuse_request_id: int, opcode: int, started: float, work: Coroutine[Any, Any, None]
     ) -> None:
-        self._inflight[fuse_request_id] = (started, opcode, None)
-        task = eager.start(work) if self._run_eagerly else self._loop.create_task(work)
-        if task is not None:
-            self._inflight[fuse_request_id] = (started, opcode, task)
+        # Register the request first, because it can finish before `eager.start` returns.
+        running = _RunningRequest(started, opcode, None)
+        self._inflight[fuse_request_id] = running
+        running.runner = eager.start(work) if self._run_eagerly else self._loop.create_task(work)
 
     def _request(self, fuse_request_id: int) -> Request:
         """Build the `Request` for the header that was read last."""
@@ -465,9 +484,12 @@ class FuseSession:
         return Request(fuse_request_id & ~abi.RESEND_BIT, resent, uid, gid, pid)
 
     def _io_request(self, fuse_request_id: int) -> Request:
-        fields = abi.IO_IN.unpack_from(self._header, abi.IN_HEADER.size)
+        _handle, _offset, _size, write_flags, _lock_owner, flags, _ = abi.IO_IN.unpack_from(
+            self._header, abi.IN_HEADER.size
+        )
         request = self._request(fuse_request_id)
-        request.flags, request.write_flags = fields[5], fields[3]
+        request.flags = flags
+        request.write_flags = write_flags
         return request
 
     def _dispatch(self, opcode: int, fuse_request_id: int, ino: int, body: memoryview) -> None:
@@ -512,15 +534,17 @@ class FuseSession:
             # The target has not been read yet or was just answered. EAGAIN makes the kernel requeue the interrupt if
             # needed.
             self._send_error(fuse_request_id, errno.EAGAIN)
-        elif entry[1] in INTERRUPTIBLE:
-            left = 0.0 if entry[1] == abi.Opcode.SETLKW else entry[0] + self._ops.interrupt_delay - self._now()
+        elif entry.opcode in INTERRUPTIBLE:
+            is_lock_wait = entry.opcode == abi.Opcode.SETLKW
+            left = 0.0 if is_lock_wait else entry.started + self._ops.interrupt_delay - self._now()
             # Always defer the cancellation: a task that is cancelled before it starts would never send a reply.
             self._loop.call_later(max(0.0, left), self._cancel, target)
 
     def _cancel(self, fuse_request_id: int) -> None:
-        if (entry := self._inflight.get(fuse_request_id)) is not None and entry[2] is not None:
+        entry = self._inflight.get(fuse_request_id)
+        if entry is not None and entry.runner is not None:
             self._interrupted.add(fuse_request_id)
-            entry[2].cancel()
+            entry.runner.cancel()
 
     # -- Running requests
 
@@ -531,7 +555,7 @@ class FuseSession:
         if lease is not None:
             self._release(lease)
         entry = self._inflight.get(fuse_request_id)
-        if entry is None or entry[2] is not fast_request:
+        if entry is None or entry.runner is not fast_request:
             # The request was cancelled in the meantime.
             return
         if error is not None:
@@ -542,7 +566,7 @@ class FuseSession:
             self._send_write_reply(fuse_request_id, fast_request.length)
         self._finish(fuse_request_id)
         statistics = self.statistics.reads if lease is None else self.statistics.writes
-        statistics.record(self._now() - entry[0], fast_request.length if error is None else 0)
+        statistics.record(self._now() - entry.started, fast_request.length if error is None else 0)
 
     def on_fast_cancelled(self, fast_request: _FastRequest) -> None:
         """Cancel a read or write that runs without an asyncio task. I/O that was already submitted continues.

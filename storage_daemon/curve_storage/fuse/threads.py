@@ -5,6 +5,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+# Positions among the fields of /proc/PID/stat that follow the name.
+_USER_TICKS = 11
+_SYSTEM_TICKS = 12
+
 
 def cpu_time_if_runnable(tid: int) -> float | None:
     """Return the seconds of CPU time that a thread has used, or None if it is sleeping or has exited."""
@@ -19,4 +23,4 @@ def cpu_time_if_runnable(tid: int) -> float | None:
     except (FileNotFoundError, ProcessLookupError):
         return None
     # These two fields count in steps of 10 ms, so progress is noticed later.
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return (int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) / os.sysconf("SC_CLK_TCK")
