@@ -128,7 +128,8 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
                 count += len(page)
                 spool.write(dump_format.encode(page))
         spool.seek(0)
-        writer, (descriptor, fresh) = dump_format.DumpWriter(), tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
+        writer = dump_format.DumpWriter()
+        descriptor, fresh = tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
         try:
             with open(descriptor, "wb") as file:
                 file.write(writer.begin(count))
@@ -257,7 +258,7 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
     named = {snapshot_catalog.decode(value).id for _, value in consistency.iter_pairs(first, keys.SNAPSHOT)}
     for partition in partitions[1:]:
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
-            for snapshot_id in {keys.unpack(key, 1)[0] for key, _ in consistency.iter_pairs(partition, kind)} - named:
+            for snapshot_id in {keys.first_number(key) for key, _ in consistency.iter_pairs(partition, kind)} - named:
                 record = encode(Snapshot(snapshot_id, "", b"", 0, numbers))
                 kv_store.write({first.prefix + keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id): record})
 

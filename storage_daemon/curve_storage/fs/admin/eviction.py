@@ -64,7 +64,8 @@ async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float
     """
     try:
         async with asyncio.timeout(seconds), admin_access(cluster, name) as (grant, _):
-            stores, marker = grant.stores(cluster), release_marker(mount)
+            stores = grant.stores(cluster)
+            marker = release_marker(mount)
             await gather_all([stores.client(each).put(marker, b"released") for each in _on_servers(grant.filesystem)])
     except CurveError as error:
         return error.what

@@ -154,8 +154,10 @@ async def list_records(metadata: MetadataClient, ino: int, *, removed: bool = Fa
     With `removed`, return instead those that were permanently deleted, but to which space is still charged.
     """
     found: list[QuotaDirectory] = []
-    while page := (await metadata.query(ino, ListQuotaDirectories(found[-1].ino if found else 0, removed))).quota_dirs:
+    after = 0
+    while page := (await metadata.query(ino, ListQuotaDirectories(after, removed))).quota_dirs:
         found += page
+        after = page[-1].ino
     return found
 
 

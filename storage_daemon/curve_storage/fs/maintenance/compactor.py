@@ -264,9 +264,10 @@ class Compactor:
             parts[source].append((low, high))
 
         async def fetch(source: Slice, ranges: list[tuple[int, int]]) -> None:
-            first = ranges[0][0]
+            first, _ = ranges[0]
+            _, last = ranges[-1]
             async with self._reads, asyncio.timeout(_READ_TIMEOUT):
-                span = memoryview(await self._objects.read(ino, source, first, ranges[-1][1]))
+                span = memoryview(await self._objects.read(ino, source, first, last))
             for low, high in ranges:
                 data[low - start : high - start] = span[low - first : high - first]
 

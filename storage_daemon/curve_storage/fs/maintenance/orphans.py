@@ -265,10 +265,9 @@ class _Scan:
 
 def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
     """Decode a SLICE, GARBAGE or SHARED key. Return None for a shared slice that its owner's file still has."""
-    numbers = keys.unpack(key, 3)
     if key.startswith(keys.SLICE):
-        return _Reference(numbers[0], numbers[2], decode_slice(value))
+        return _Reference(keys.first_number(key), keys.seq_of(key), decode_slice(value))
     if key.startswith(keys.GARBAGE):
-        return _Reference(numbers[1], None, decode_slice(value))
+        return _Reference(keys.queued_ino_of(key), None, decode_slice(value))
     record = sharing.decode(value)
-    return None if record.original else _Reference(numbers[0], 0, record.file_slice)
+    return None if record.original else _Reference(keys.first_number(key), 0, record.file_slice)

@@ -71,6 +71,14 @@ class Plan:
         return sum(end - start for start, end in self.ranges)
 
 
+class _DataRange(NamedTuple):
+    """A contiguous range of file offsets with data, and the sequence number of the newest slice that is part of it."""
+
+    newest_seq: int
+    start: int
+    end: int
+
+
 def choose(
     slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int = MAX_INT64, shared: Container[int] = ()
 ) -> Plan | None:
@@ -83,16 +91,15 @@ def choose(
     clone would otherwise share that hidden data again, and it would never be freed.
     """
     extents = _overlay(slices).within(0, MAX_INT64)
+    # Bytes are hidden if a newer slice covers them. A slice is unused if all of it is hidden.
     visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
     hidden = _data_bytes(slices) - visible
     in_use = {seq for _, _, (seq, _) in extents}
-    unused = [numbered for numbered in slices if numbered[0] not in in_use]
+    unused = [(seq, each) for seq, each in slices if seq not in in_use]
     drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
     shared_bytes = sum(each.length for seq, each in slices if seq in shared)
     if shared_bytes and hidden <= min(shared_bytes, visible) and len(slices) <= _MAX_SLICES_WHILE_SHARED:
-        runs = groupby(slices, key=lambda numbered: numbered[0] in shared or numbered[1].is_hole)
-        plans = (choose(list(run), conditions, max_bytes) for is_kept, run in runs if not is_kept)
-        return drop_unused or next(filter(None, plans), None)
+        return drop_unused or _choose_among_unshared(slices, conditions, max_bytes, shared)
     fragmented = len(slices) > conditions.threshold
     if conditions.idle or conditions.short_of_space:
         wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible
@@ -103,6 +110,7 @@ def choose(
     if fragmented and conditions.idle:
         plan = _rewrite(slices, move_inline=True)
     elif (wasteful or fragmented) and 2 * _data_bytes(unused) > hidden:
+        # Most hidden bytes can be freed without rewriting anything.
         plan = drop_unused
     elif wasteful:
         plan = _rewrite(slices)
@@ -111,6 +119,21 @@ def choose(
     if plan is None and (conditions.idle or conditions.too_much_inline):
         plan = _rewrite(_inline_window(slices), move_inline=True)
     return drop_unused if plan is not None and plan.rewritten_bytes > max_bytes else plan
+
+
+def _choose_among_unshared(
+    slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int, shared: Container[int]
+) -> Plan | None:
+    """Return a compaction for the first run of slices that needs one, and has neither shared slices nor holes."""
+
+    def must_stay(numbered: NumberedSlice) -> bool:
+        seq, each = numbered
+        return seq in shared or each.is_hole
+
+    for stays, run in groupby(slices, key=must_stay):
+        if not stays and (plan := choose(list(run), conditions, max_bytes)):
+            return plan
+    return None
 
 
 def move(slices: Sequence[NumberedSlice]) -> Plan | None:
@@ -173,6 +196,7 @@ def _inline_window(slices: Sequence[NumberedSlice]) -> Sequence[NumberedSlice]:
 
 def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> Plan | None:
     """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing."""
+    # Use the larger limit only if the usual one finds nothing to improve.
     for limit in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
         removed: list[NumberedSlice] = []
         # Groups do not overlap each other, so each can be rewritten or left alone by itself.
@@ -180,7 +204,7 @@ def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> P
             if removed and len(removed) + len(group) > _USUAL_WINDOW:
                 break
             for part in _adjoining_groups(group[:limit]):
-                first = part[0][1]
+                _, first = part[0]
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
             # The oldest part of a group must be rewritten alone. With a sequence number from another group, the result
@@ -208,12 +232,13 @@ def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[list[NumberedSlic
 
 def _data_ranges(extents: ExtentMap[NumberedSlice]) -> list[tuple[int, int]]:
     """Return the contiguous ranges of data, sorted by the newest slice in each."""
-    ranges: list[tuple[int, int, int]] = []
+    ranges: list[_DataRange] = []
     for start, end, (seq, each) in extents.within(0, MAX_INT64):
         if each.is_hole:
             continue
-        if ranges and ranges[-1][2] == start:
-            ranges[-1] = (max(ranges[-1][0], seq), ranges[-1][1], end)
+        if ranges and ranges[-1].end == start:
+            previous = ranges[-1]
+            ranges[-1] = _DataRange(max(previous.newest_seq, seq), previous.start, end)
         else:
-            ranges.append((seq, start, end))
-    return [(start, end) for _, start, end in sorted(ranges)]
+            ranges.append(_DataRange(seq, start, end))
+    return [(each.start, each.end) for each in sorted(ranges)]

@@ -64,8 +64,10 @@ async def list_items(metadata: MetadataClient) -> list[TrashItem]:
 
 async def _list_partition(metadata: MetadataClient, partition_ino: int) -> list[TrashItem]:
     entries: list[TrashEntry] = []
-    while page := (await metadata.query(partition_ino, ListTrash(entries[-1].id if entries else 0))).entries:
+    after = 0
+    while page := (await metadata.query(partition_ino, ListTrash(after))).entries:
         entries += page
+        after = page[-1].id
     directories = _DirectoryPaths(metadata, entries)
     return [TrashItem(await directories.find(each.parent) / os.fsdecode(each.name), each) for each in entries]
 

@@ -29,7 +29,9 @@ class View:
 
     async def open(self) -> PartitionState:
         """Create the view, and return the partition's state in it."""
-        return decode_state((await self._query([(keys.STATE, keys.prefix_end(keys.STATE))])).pairs[0][1])
+        reply = await self._query([(keys.STATE, keys.prefix_end(keys.STATE))])
+        _, state = reply.pairs[0]
+        return decode_state(state)
 
     async def close(self) -> None:
         await self._metadata.query(self.partition << INO_BITS, ExportPage(self._id, None))

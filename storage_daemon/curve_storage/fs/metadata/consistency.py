@@ -63,7 +63,7 @@ def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tupl
     """
     for key, value in iter_pairs(partition, kind):
         try:
-            numbers = keys.unpack(key, 3)
+            first, second, seq = keys.unpack(key, 3)
             if kind != keys.SHARED:
                 file_slice = slices.decode_slice(value)
             elif (record := sharing.decode(value)).files:
@@ -73,7 +73,9 @@ def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tupl
         except (struct.error, msgspec.DecodeError):
             continue
         if file_slice.objects is not None:
-            yield numbers[1 if kind == keys.GARBAGE else 0], 0 if kind == keys.SHARED else numbers[2], file_slice
+            # A GARBAGE key starts with a time, and the others with the inode number.
+            ino = second if kind == keys.GARBAGE else first
+            yield ino, 0 if kind == keys.SHARED else seq, file_slice
 
 
 def iter_needed_slices(partition: Partition) -> Iterator[tuple[int, int, Slice]]:
@@ -176,7 +178,10 @@ class _ConsistencyCheck:
         return at if at < len(self._inos) and self._inos[at] == ino else None
 
     def _check_entry(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        (ino,), name, entry = keys.unpack(key, 1), key[9:], directories.decode_entry(value)
+        """Check a directory entry, and count it for its parent (`above`) and for the inode that it names (`below`)."""
+        (ino,) = keys.unpack(key, 1)
+        name = key[9:]
+        entry = directories.decode_entry(value)
         if self._partition.get(keys.key(keys.POSITION, ino, entry.position)) != entry.ino.to_bytes(8) + name:
             yield ino, f"the directory entry {name!r} is missing from the listing index"
         parent = _read_inode(self._partition, ino)
@@ -218,13 +223,13 @@ class _ConsistencyCheck:
             yield ino, f"the listing index contains {value[8:]!r}, which is not an entry of the directory"
 
     def _check_unlinked(self, key: bytes, _: bytes) -> Iterator[Problem]:
-        ino = keys.unpack(key, 2)[1]
+        ino = keys.queued_ino_of(key)
         self._unlinked.add(ino)
         if (inode := _read_inode(self._partition, ino)) is None or inode.links:
             yield ino, "the inode is queued for removal, but is missing or still has links"
 
     def _check_unlinked_index(self, key: bytes, _: bytes) -> Iterator[Problem]:
-        time, ino = keys.unpack(key, 3)[1:]
+        _quota_dir, time, ino = keys.unpack(key, 3)
         if self._partition.get(keys.key(keys.UNLINKED, time, ino)) != key:
             yield ino, "the inode is in the index of deleted files, but not in their queue"
 
@@ -242,12 +247,13 @@ class _ConsistencyCheck:
             yield entry.ino, f"the inode of trash entry {entry.id} is missing"
 
     def _check_inode_exists(self, key: bytes, _: bytes) -> Iterator[Problem]:
-        if self._index_of(ino := keys.unpack(key, 1)[0]) is None:
+        if self._index_of(ino := keys.first_number(key)) is None:
             yield ino, f"the inode is missing, but its key {key.hex()} still exists"
 
     def _check_slice(self, key: bytes, value: bytes) -> Iterator[Problem]:
         yield from self._check_inode_exists(key, value)
-        (ino, _, seq), file_slice = keys.unpack(key, 3), slices.decode_slice(value)
+        ino, _, seq = keys.unpack(key, 3)
+        file_slice = slices.decode_slice(value)
         if file_slice.is_hole or not (file_slice.data or self._partition.state.has_shared):
             return
         if (inode := _read_inode(self._partition, ino)) is None:
@@ -284,7 +290,7 @@ class _ConsistencyCheck:
         for reference in references:
             self._snapshot_references[reference] += 1
             if self._partition.get(reference) is None:
-                yield keys.unpack(reference, 1)[0], "a snapshot refers to a slice that is not recorded as shared"
+                yield keys.first_number(reference), "a snapshot refers to a slice that is not recorded as shared"
 
     def _check_shared(self, key: bytes, value: bytes) -> Iterator[Problem]:
         record = sharing.decode(value)
@@ -292,10 +298,11 @@ class _ConsistencyCheck:
         recorded = (record.files, record.holds)
         found = (self._file_references[key], self._snapshot_references[key])
         if recorded != found:
-            yield keys.unpack(key, 1)[0], f"a shared slice records {recorded} files and snapshots, but has {found}"
+            yield keys.first_number(key), f"a shared slice records {recorded} files and snapshots, but has {found}"
 
     def _check_garbage(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        (_, ino, _, _, quota_dir), file_slice = keys.unpack(key, 5), slices.decode_slice(value)
+        _, ino, _, _, quota_dir = keys.unpack(key, 5)
+        file_slice = slices.decode_slice(value)
         self._space[quota_dir].garbage += file_slice.length
         if file_slice.objects is None:
             yield ino, "a slice that awaits the deletion of its objects has none"
@@ -318,7 +325,7 @@ class _ConsistencyCheck:
         ino = inode.ino
         at = self._index_of(inode.ino)
         if at is None or key != keys.key(keys.INODE, ino) or ino % (1 << INO_BITS) > partition.state.ino_counter:
-            yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
+            yield keys.first_number(key), f"the inode number {ino} belongs to another inode or will be assigned again"
             return
         self._space[inode.quota_dir].add(inode.space)
         being_removed = partition.is_in_deleted_quota_dir(inode)
@@ -352,7 +359,8 @@ class _ConsistencyCheck:
             yield ino, "the preallocated ranges overlap, are out of order or are too many"
         stored = in_preallocated = 0
         for place, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
-            (_, chunk, seq), file_slice = keys.unpack(place, 3), slices.decode_slice(encoded)
+            _, chunk, seq = keys.unpack(place, 3)
+            file_slice = slices.decode_slice(encoded)
             self._space[inode.quota_dir].slice_records += file_slice.record_bytes
             if not file_slice.is_hole:
                 stored += file_slice.length

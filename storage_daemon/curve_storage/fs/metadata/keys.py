@@ -119,6 +119,35 @@ def unpack(found: bytes, count: int) -> tuple[int, ...]:
     return _NUMBERS[count].unpack_from(found, 1)
 
 
+def first_number(found: bytes) -> int:
+    """Return the first number of a key, which for most kinds is an inode number."""
+    return unpack(found, 1)[0]
+
+
+def position_of(found: bytes) -> int:
+    """Return the listing position in a POSITION or REFERRAL key."""
+    _parent, position = unpack(found, 2)
+    return position
+
+
+def chunk_of(found: bytes) -> int:
+    """Return the chunk number in a SLICE key."""
+    _ino, chunk = unpack(found, 2)
+    return chunk
+
+
+def seq_of(found: bytes) -> int:
+    """Return the slice's sequence number in a SLICE or GARBAGE key."""
+    _, _, seq = unpack(found, 3)
+    return seq
+
+
+def queued_ino_of(found: bytes) -> int:
+    """Return the inode number in an UNLINKED or GARBAGE key, which are sorted by time."""
+    _time, ino = unpack(found, 2)
+    return ino
+
+
 def prefix_end(start: bytes) -> bytes:
     """Return the smallest key that is greater than all keys that begin with `start`."""
     start = start.rstrip(b"\xff")

@@ -154,7 +154,10 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             partition.find(query.ino)
             start = keys.key(keys.SLICE, query.ino)
             found = partition.scan(keys.key(keys.SLICE, query.ino, query.chunk), keys.prefix_end(start), 1)
-            return NextChunkReply(chunk=keys.unpack(found[0][0], 2)[1]) if found else fail(errno.ENXIO)
+            if not found:
+                fail(errno.ENXIO)
+            slice_key, _ = found[0]
+            return NextChunkReply(chunk=keys.chunk_of(slice_key))
         case GetEntry():
             return EntryReply(entry=directories.find_entry(partition, query.parent, query.name))
         case GetEntries():
@@ -275,12 +278,14 @@ def _get_xattr(partition: Partition, query: GetXattr) -> XattrReply:
 def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
     reply = ListReply(inode=partition.inode(query.ino))
     size = 0
-    start, end = keys.key(keys.POSITION, query.ino, query.after + 1), keys.key(keys.POSITION, query.ino + 1)
+    start = keys.key(keys.POSITION, query.ino, query.after + 1)
+    end = keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
         ino = int.from_bytes(value[:8])
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
-        reply.entries.append(ListedEntry(value[8:], keys.unpack(key, 2)[1], inode))
-        if (size := size + len(inode.target)) > _MAX_REPLY_BYTES:
+        reply.entries.append(ListedEntry(value[8:], keys.position_of(key), inode))
+        size += len(inode.target)
+        if size > _MAX_REPLY_BYTES:
             return reply
     reply.is_last = len(reply.entries) < query.limit
     return reply
@@ -294,7 +299,8 @@ def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
     first = wanted - wanted % INODES_PER_LISTING_GROUP
     remaining = MAX_PAGE_ITEMS
     target_bytes = 0
-    start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + INODES_PER_LISTING_GROUP)
+    start = keys.key(keys.INODE, first)
+    end = keys.key(keys.INODE, first + INODES_PER_LISTING_GROUP)
     for _, value in partition.scan(start, end):
         inode = decode_inode(value)
         if not inode.is_directory or not inode.links or inode.ino == ROOT_INO:
@@ -336,8 +342,9 @@ def _get_slices(partition: Partition, query: GetSlices) -> SlicesReply:
     size = 0
     start = keys.key(keys.SLICE, query.ino, query.chunk, query.after + 1)
     for key, value in partition.scan(start, keys.key(keys.SLICE, query.ino, query.chunk + 1), MAX_PAGE_ITEMS):
-        reply.slices.append((keys.unpack(key, 3)[2], slices.decode_slice(value)))
-        if (size := size + len(value)) > _MAX_REPLY_BYTES:
+        reply.slices.append((keys.seq_of(key), slices.decode_slice(value)))
+        size += len(value)
+        if size > _MAX_REPLY_BYTES:
             break
     if query.find_shared:
         reply.shared = [seq for seq, each in reply.slices if sharing.is_shared(partition, query.ino, each)]

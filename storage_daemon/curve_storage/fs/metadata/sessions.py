@@ -193,7 +193,7 @@ def is_open(partition: Partition, session_id: int) -> bool:
 
 def list_open(partition: Partition) -> dict[int, OpenSession]:
     """Return the sessions that have not ended, by their IDs."""
-    return {keys.unpack(key, 1)[0]: _decode_open(value) for key, value in partition.scan_prefix(keys.OPEN_SESSION)}
+    return {keys.first_number(key): _decode_open(value) for key, value in partition.scan_prefix(keys.OPEN_SESSION)}
 
 
 def list_mounts(partition: Partition) -> list[int]:

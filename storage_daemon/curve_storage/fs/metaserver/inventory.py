@@ -53,5 +53,7 @@ def iter_prefixes(stored: KeyReader) -> Iterator[bytes]:
     """Yield the key prefix of each partition of a database in key order."""
     start = keys.prefix(1, 0)
     while first := stored.scan(start, _END, 1):
-        yield (prefix := first[0][0][:8])
+        key, _ = first[0]
+        prefix = key[: len(keys.prefix(0, 0))]
+        yield prefix
         start = keys.prefix_end(prefix)

@@ -202,9 +202,10 @@ class FrozenView:
         found = []
         with _translate_errors(self._path):
             while size > 0 and cursor.valid():
-                pair = (cursor.key(), cursor.value())
-                found.append(pair)
-                size -= len(pair[0]) + len(pair[1])
+                key = cursor.key()
+                value = cursor.value()
+                found.append((key, value))
+                size -= len(key) + len(value)
                 cursor.next()
             cursor.status()
             if not found:
@@ -226,8 +227,9 @@ class FrozenView:
                 while cursor.valid() and (key := cursor.key()) < end:
                     if size <= 0:
                         return found, True
-                    found.append((key, cursor.value()))
-                    size -= len(key) + len(found[-1][1])
+                    value = cursor.value()
+                    found.append((key, value))
+                    size -= len(key) + len(value)
                     cursor.next()
                 cursor.status()
         return found, False

@@ -48,5 +48,6 @@ class LeaseRecalls:
 
     def _notify(self, key: LeaseKey, ino: int | None) -> None:
         if (watching := self._watching.pop(key, None)) is not None:
-            watching[1].cancel()
-            watching[0](ino)
+            notify, timer = watching
+            timer.cancel()
+            notify(ino)

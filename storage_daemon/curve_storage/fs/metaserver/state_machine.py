@@ -118,7 +118,8 @@ class MetadataStateMachine:
     def _open(self) -> None:
         self.kv_store = kv_store = KvStore(self.path / raft_snapshot.DATABASE, self._context.cache)
         try:
-            format_version, applied = kv_store.get(keys.FORMAT), kv_store.get(keys.APPLIED)
+            format_version = kv_store.get(keys.FORMAT)
+            applied = kv_store.get(keys.APPLIED)
             if format_version is None or applied is None:
                 raise Corruption(
                     "the replica's database is empty", where=str(self.path), todo="The replica must be rebuilt"
@@ -179,7 +180,8 @@ class MetadataStateMachine:
 
     def on_role(self, leader: bool, term: int) -> None:
         """Forget what mounts have cached, because another leader may have answered them in the meantime."""
-        self._term, self._inherited_until = term, self._context.clock.monotonic() + HOLD_SECONDS
+        self._term = term
+        self._inherited_until = self._context.clock.monotonic() + HOLD_SECONDS
         self._holders: dict[tuple[int, int], CacheHolders] = {}
 
     def cache_holders(self, head: RequestHeader) -> CacheHolders:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.fs.metadata.partition import fail
 
@@ -17,25 +17,33 @@ DEFAULT: Final = b"system.posix_acl_default"
 
 _HEADER: Final = (2).to_bytes(4, "little")
 _ENTRY: Final = Struct("<HHI")
-"""One ACL entry: its tag, its permissions and a user or group ID."""
-_OWNER = 0x01
-_GROUP = 0x04
-_MASK = 0x10
-_OTHER = 0x20
+# The tags of entries.
+_OWNER: Final = 0x01
+_GROUP: Final = 0x04
+_MASK: Final = 0x10
+_OTHER: Final = 0x20
 
 
-def _parse_entries(acl: bytes) -> list[tuple[int, int, int]]:
+class _Entry(NamedTuple):
+    """One ACL entry. `qualifier` is the user or group ID, if the tag needs one."""
+
+    tag: int
+    permissions: int
+    qualifier: int
+
+
+def _parse_entries(acl: bytes) -> list[_Entry]:
     if not acl.startswith(_HEADER) or (len(acl) - len(_HEADER)) % _ENTRY.size:
         fail(errno.EINVAL)
-    entries: list[tuple[int, int, int]] = list(_ENTRY.iter_unpack(acl[len(_HEADER) :]))
-    if not {_OWNER, _GROUP, _OTHER} <= {tag for tag, _, _ in entries}:
+    entries = [_Entry(*fields) for fields in _ENTRY.iter_unpack(acl[len(_HEADER) :])]
+    if not {_OWNER, _GROUP, _OTHER} <= {entry.tag for entry in entries}:
         fail(errno.EINVAL)
     return entries
 
 
-def _shifts(entries: list[tuple[int, int, int]]) -> dict[int, int]:
+def _shifts(entries: list[_Entry]) -> dict[int, int]:
     """Map the tags of the entries that mirror the owner, group and other mode bits to their bit offsets."""
-    masked = any(tag == _MASK for tag, _, _ in entries)
+    masked = any(entry.tag == _MASK for entry in entries)
     return {_OWNER: 6, _MASK if masked else _GROUP: 3, _OTHER: 0}
 
 
@@ -50,10 +58,11 @@ def with_mode(acl: bytes, mode: int) -> bytes:
     """Return the ACL updated to match a new mode, as chmod(2) requires."""
     entries = _parse_entries(acl)
     shifts = _shifts(entries)
-    return _HEADER + b"".join(
-        _ENTRY.pack(tag, mode >> shifts[tag] & 7 if tag in shifts else permissions, who)
-        for tag, permissions, who in entries
-    )
+    packed = [_HEADER]
+    for entry in entries:
+        permissions = (mode >> shifts[entry.tag]) & 7 if entry.tag in shifts else entry.permissions
+        packed.append(_ENTRY.pack(entry.tag, permissions, entry.qualifier))
+    return b"".join(packed)
 
 
 def is_extended(acl: bytes) -> bool:

@@ -80,7 +80,8 @@ def list_changed(partition: Partition, query: ListChangedChunks) -> ChangedChunk
     found = partition.scan(max(prefix, query.after + b"\0"), keys.prefix_end(prefix), _CHUNKS_PER_PAGE)
     reply = ChangedChunksReply(next_after=found[-1][0] if len(found) == _CHUNKS_PER_PAGE else b"")
     for key, value in found:
-        (quota_dir, ino, chunk), (version, changed_at) = keys.unpack(key, 3), slices.decode_chunk_change(value)
+        quota_dir, ino, chunk = keys.unpack(key, 3)
+        version, changed_at = slices.decode_chunk_change(value)
         reply.chunks.append(ChangedChunk(quota_dir, ino, chunk, version, partition.state.clock - changed_at))
     return reply
 

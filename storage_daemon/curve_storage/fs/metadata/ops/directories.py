@@ -71,8 +71,11 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
         if partition.is_referral(existing.ino):
             fail(errno.EEXIST)
         other = partition.inode(existing.ino)
+        # The kernel has not checked the permissions of this file, so open it only if the caller surely may.
         allowed = request.uid == 0 or (request.uid == other.uid and other.mode & 0o600 == 0o600)
-        return InodeReply(inode=other) if request.or_open and other.is_file and allowed else fail(errno.EEXIST)
+        if not (request.or_open and other.is_file and allowed):
+            fail(errno.EEXIST)
+        return InodeReply(inode=other)
     ino = partition.allocate_ino(request.ino)
     inode = Inode(ino, request.mode & 0xFFFF, request.uid, request.gid, 0, time, time, time, device=request.device)
     inode.quota_dir = parent.quota_dir

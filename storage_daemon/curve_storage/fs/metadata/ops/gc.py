@@ -147,7 +147,8 @@ def _closed_files(partition: Partition, quota_dir: int, start: int, end: int, si
     for key, value in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
         _, time, ino = keys.unpack(key, 3)
         # Any mount that closes the file clears `open_unlinked`, and a silent one cannot set it again.
-        if (inode := partition.peek(ino)) is not None and not (inode.open_unlinked or silent & _openers(value)):
+        inode = partition.peek(ino)
+        if inode is not None and not inode.open_unlinked and silent.isdisjoint(_openers(value)):
             yield keys.key(keys.UNLINKED, time, ino), key
 
 
@@ -164,10 +165,12 @@ def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSli
     expired = max(0, partition.state.clock - partition.state.retention_ms)
     before = _POSTPONED if early else max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
     retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS) if early else expired
-    due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY) or partition.scan(
-        keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, _POSTPONED + retry_before), _MAX_GARBAGE_PER_REPLY
-    )
-    return [GarbageSlice(key, keys.unpack(key, 2)[1], slices.decode_slice(value)) for key, value in due]
+    due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY)
+    if not due:
+        # The keys of postponed slices have `_POSTPONED` added to their time, so they sort after all others.
+        start = keys.key(keys.GARBAGE, _POSTPONED)
+        due = partition.scan(start, keys.key(keys.GARBAGE, _POSTPONED + retry_before), _MAX_GARBAGE_PER_REPLY)
+    return [GarbageSlice(key, keys.queued_ino_of(key), slices.decode_slice(value)) for key, value in due]
 
 
 def backlog(partition: Partition) -> DeletionBacklog:
@@ -215,12 +218,13 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
             fail(errno.EINVAL)
         if (found := partition.get(key)) is not None:
             partition.delete(key)
-            partition.space_change(keys.unpack(key, 5)[4]).garbage -= slices.decode_slice(found).length
+            _time, _ino, _seq, _layout, quota_dir = keys.unpack(key, 5)
+            partition.space_change(quota_dir).garbage -= slices.decode_slice(found).length
     # Each step does both kinds of work, because other directories' writes may be waiting for their unlinked files.
     _remove_deleted_dirs(partition, partition.scan_prefix(keys.DELETED_DIR, _MAX_INODES_PER_STEP))
     work = 0
     for key, index_key in _due_inodes(partition, _MAX_INODES_PER_STEP, request):
-        inode = partition.inode(keys.unpack(key, 2)[1])
+        inode = partition.inode(keys.queued_ino_of(key))
         if work >= slices.MAX_SLICES_PER_STEP:
             break
         if inode.trash_links:
@@ -297,7 +301,7 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
             partition.delete(key)
             partition.delete(keys.key(keys.ENTRY, ino) + value[8:])
             partition.count_name(inode.quota_dir, value[8:], -1)
-            mark_deleted(partition, ino, keys.unpack(key, 2)[1])
+            mark_deleted(partition, ino, keys.position_of(key))
             remaining = remaining - 1
             work = work + _weight(inode)
         if not remaining:
@@ -306,5 +310,6 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
         work += _weight(directory)
         _destroy(partition, directory)
         partition.delete(mark)
-        if not (remaining := remaining - 1) or work >= slices.MAX_SLICES_PER_STEP:
+        remaining -= 1
+        if not remaining or work >= slices.MAX_SLICES_PER_STEP:
             return

@@ -164,12 +164,16 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
             key, value = pending.pop(0)
             remaining -= 1
             inode = partition.peek(int.from_bytes(value[:8]))
-            if inode and (inode.is_file or (inode.is_directory and entries.recursive)) and is_available(inode):
+            if inode is None:
+                continue
+            is_wanted = inode.is_file or (inode.is_directory and entries.recursive)
+            if is_wanted and is_available(inode):
                 inode.lease = leased.lease
                 partition.mark_changed(inode)
                 parent, position = keys.unpack(key, 2)
                 added.append(LeasedEntry(parent, value[8:], position, inode))
                 if inode.entries:
+                    # Go depth first: a subdirectory's entries come before the rest of its parent's.
                     pending = _scan_positions(partition, inode.ino, 0, remaining) + pending
     return added
 

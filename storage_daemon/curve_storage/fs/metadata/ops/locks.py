@@ -68,12 +68,11 @@ def _load(partition: Partition, ino: int) -> LockTable:
 
 
 def _store(partition: Partition, ino: int, locks: LockTable) -> None:
+    """Store a file's locks, and charge those beyond FREE_LOCKS to its quota directory. May raise ENOLCK."""
     more = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, ino).held))
-    if (
-        more
-        and (inode := partition.peek(ino)) is not None
-        and (quota_dir := partition.get_quota_dir(inode.quota_dir)) is not None
-    ):
+    inode = partition.peek(ino) if more else None
+    quota_dir = partition.get_quota_dir(inode.quota_dir) if inode is not None else None
+    if quota_dir is not None:
         quota_dir.extra_locks += more
         if more > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
             fail(errno.ENOLCK)

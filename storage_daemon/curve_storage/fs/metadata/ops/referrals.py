@@ -92,10 +92,11 @@ def remove(partition: Partition, request: RemoveReferral) -> Reply:
 
 def list_page(partition: Partition, query: ListReferrals) -> ReferralsReply:
     """Return one page of the root directory's entries that refer to a given other partition."""
-    start, end = keys.key(keys.REFERRAL, query.partition, query.after + 1), keys.key(keys.REFERRAL, query.partition + 1)
+    start = keys.key(keys.REFERRAL, query.partition, query.after + 1)
+    end = keys.key(keys.REFERRAL, query.partition + 1)
     ino = query.partition << INO_BITS | ROOT_INO
     found = partition.scan(start, end, MAX_PAGE_ITEMS)
-    return ReferralsReply(referrals=[(name, DirEntry(ino, keys.unpack(key, 2)[1])) for key, name in found])
+    return ReferralsReply(referrals=[(name, DirEntry(ino, keys.position_of(key))) for key, name in found])
 
 
 def _accepted_ticket(partition: Partition, name: bytes) -> int:

@@ -95,7 +95,9 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
 
 
 def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode | None) -> None:
-    if item.mode > 0xFFFF or stat.S_IFMT(item.mode) not in (directories.INODE_TYPES if parent else (stat.S_IFDIR,)):
+    # The item without a parent is the top of the tree, which must be a directory.
+    allowed_types = directories.INODE_TYPES if parent else (stat.S_IFDIR,)
+    if item.mode > 0xFFFF or stat.S_IFMT(item.mode) not in allowed_types:
         fail(errno.EINVAL)
     if item.preallocated and not (stat.S_ISREG(item.mode) and is_valid_preallocation(item.preallocated)):
         fail(errno.EINVAL)
@@ -163,7 +165,7 @@ def list_abandoned(partition: Partition) -> RestoresReply:
     """Return unfinished restores whose sessions have ended."""
     found = partition.scan_prefix(keys.RESTORE, MAX_PAGE_ITEMS)
     return RestoresReply(
-        inos=[keys.unpack(key, 1)[0] for key, value in found if not sessions.is_open(partition, decode(value).session)]
+        inos=[keys.first_number(key) for key, value in found if not sessions.is_open(partition, decode(value).session)]
     )
 
 

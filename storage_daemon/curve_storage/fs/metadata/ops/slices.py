@@ -74,7 +74,8 @@ def write(partition: Partition, request: Write) -> InodeReply:
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
     charge(partition, inode, before)
-    inode.mtime, inode.ctime = request.time, max(inode.ctime, request.time)
+    inode.mtime = request.time
+    inode.ctime = max(inode.ctime, request.time)
     return InodeReply(inode=inode)
 
 
@@ -139,7 +140,8 @@ def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bo
     stop = end
     found = _scan_range(partition, inode, start, end, MAX_SLICES_PER_STEP)
     if len(found) == MAX_SLICES_PER_STEP:
-        stop = min(end, _chunk_end(keys.unpack(found[-1][0], 2)[1]))
+        last_key, _ = found[-1]
+        stop = min(end, _chunk_end(keys.chunk_of(last_key)))
     joined = [(start, stop)] + [(low, high) for low, high in ranges if low <= stop and start <= high]
     others = [(low, high) for low, high in ranges if high < start or stop < low]
     merged = min([low for low, _ in joined]), max([high for _, high in joined])
@@ -334,7 +336,7 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     inode.stored_in_preallocated -= overlap(inode.preallocated, file_slice.offset, file_slice.end)
     if file_slice.data:
         _count_inline(partition, inode, file_slice, -1)
-    seq = keys.unpack(key, 3)[2]
+    seq = keys.seq_of(key)
     if partition.state.has_shared and sharing.remove_from_file(partition, inode, seq, file_slice):
         return
     if file_slice.objects is not None:
@@ -363,7 +365,8 @@ def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: 
     while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, before), 1, backwards=True):
         if dropped >= MAX_SLICES_PER_STEP:
             return min(before * CHUNK_SIZE, size)
-        before = keys.unpack(last[0][0], 2)[1]
+        last_key, _ = last[0]
+        before = keys.chunk_of(last_key)
         if start <= before * CHUNK_SIZE and _chunk_end(before) <= end and _thin_out_chunk(partition, inode, before):
             # Do not return the start of the chunk, because the caller might mistake that for completion.
             return min(before * CHUNK_SIZE + 1, size)

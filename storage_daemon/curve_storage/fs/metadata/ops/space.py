@@ -437,7 +437,7 @@ def _bytes_in_deleted_quota_dirs(partition: Partition) -> int:
     return sum(
         decode_space(value).live
         for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE))
-        if partition.get_quota_dir(keys.unpack(key, 1)[0]) is None
+        if partition.get_quota_dir(keys.first_number(key)) is None
     )
 
 
@@ -465,7 +465,8 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
     directories = []
     missing_room: int | None = None
     for key, value in found:
-        (ino,), usage = keys.unpack(key, 1), decode_space(value)
+        (ino,) = keys.unpack(key, 1)
+        usage = decode_space(value)
         excess_deleted = _excess_deleted(partition, ino, usage, store_room)
         # This compares with the present size of the store, which should not grow for garbage because it never shrinks.
         is_urgent = _reclaimable(usage) > (0 if now < store.full_until else _allowance(usage, free) // 2)

@@ -6,6 +6,7 @@ import errno
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition, decode_inode, fail
+from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
 from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles, SetStores, UnchangedFilesReply
 from curve_storage.fs.protocol.store_table import StoreTable
@@ -35,6 +36,19 @@ def set_table(partition: Partition, request: SetStores) -> Reply:
     return Reply()
 
 
+def _is_cold(partition: Partition, inode: Inode, query: ListUnchangedFiles) -> bool:
+    if not inode.links or inode.used_bytes < query.min_bytes:
+        return False
+    # `cp -p`, `tar` and `rsync` give a new file an old mtime.
+    if max(inode.mtime, inode.ctime) >= query.modified_before:
+        return False
+    # Restored files keep all their old times, so their age counts from the restore.
+    quota_dir = partition.get_quota_dir(inode.quota_dir)
+    if quota_dir and quota_dir.filled_at >= query.modified_before:
+        return False
+    return inode.lease not in partition.state.leases
+
+
 def list_unchanged(partition: Partition, query: ListUnchangedFiles) -> UnchangedFilesReply:
     """Return the large, long unchanged files among one page of inodes, as candidates for the cold store.
 
@@ -43,15 +57,6 @@ def list_unchanged(partition: Partition, query: ListUnchangedFiles) -> Unchanged
     found = partition.scan(keys.key(keys.INODE, query.after + 1), keys.prefix_end(keys.INODE), MAX_PAGE_ITEMS)
     inodes = [decode_inode(value) for _, value in found]
     return UnchangedFilesReply(
-        inos=[
-            each.ino
-            for each in inodes
-            if each.links
-            and each.used_bytes >= query.min_bytes
-            # `cp -p`, `tar` and `rsync` give a new file an old mtime.
-            and max(each.mtime, each.ctime) < query.modified_before
-            and (not (home := partition.get_quota_dir(each.quota_dir)) or home.filled_at < query.modified_before)
-            and each.lease not in partition.state.leases
-        ],
+        inos=[each.ino for each in inodes if _is_cold(partition, each, query)],
         next_after=inodes[-1].ino if len(inodes) == MAX_PAGE_ITEMS else 0,
     )

@@ -60,7 +60,8 @@ def _successor_of(partition: Partition, ino: int) -> int:
     if source is None or (removed is None and not source.in_trash):
         return 0
     for key, _ in partition.scan_prefix(keys.key(keys.CLONE, ino), _MAX_CANDIDATES):
-        clone = partition.get_quota_dir(keys.unpack(key, 2)[1])
+        _source, clone_ino = keys.unpack(key, 2)
+        clone = partition.get_quota_dir(clone_ino)
         if clone is not None and claim_of(clone.labels)[0] in ("", claim_of(source.labels)[0]):
             return clone.ino
     return 0

@@ -98,7 +98,8 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     if expired or not (files or quota_dirs):
         return expired, False
     for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else ():
-        (ino,), usage = keys.unpack(key, 1), decode_space(value)
+        (ino,) = keys.unpack(key, 1)
+        usage = decode_space(value)
         if not usage.trash_entries:
             continue
         if (quota_dir := partition.get_quota_dir(ino)) is None:

@@ -114,11 +114,13 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
             sizes[tenant] += trash.bytes
             first[tenant] = min(first.get(tenant, (trash.oldest, number)), (trash.oldest, number))
     share = trash_share(store_size, len(sizes))
-    return [
-        Excess(excess, local[tenant] if first[tenant][1] == partition.number else None)
-        for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant))
-        if (excess := sizes[tenant] - (0 if tenant in refused else share)) > 0
-    ]
+    found = []
+    for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant)):
+        kept = 0 if tenant in refused else share
+        if sizes[tenant] > kept:
+            _, purging_partition = first[tenant]
+            found.append(Excess(sizes[tenant] - kept, local[tenant] if purging_partition == partition.number else None))
+    return found
 
 
 def metaserver_bytes(partition: Partition, quota_dir: QuotaDirectory) -> int:
