@@ -118,7 +118,8 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
             traces.epoch = max(traces.epoch, epoch)
     for volume, (version, sn) in reply.cuts.items():
         traces = inventory.volumes[volume]
-        traces.cut_version, traces.sn = max(traces.cut_version, version), max(traces.sn, sn)
+        traces.cut_version = max(traces.cut_version, version)
+        traces.sn = max(traces.sn, sn)
     async for parts in batches(reply.segments):
         for part in parts:
             traces = inventory.volumes[part.volume]

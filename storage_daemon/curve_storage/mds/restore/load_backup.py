@@ -181,4 +181,7 @@ def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: C
             kept.append(counter)
     level = LevelRecord(level=tables.level)
     old = decode(level.key, pairs[level.key]) if level.key in pairs else None
-    return [*kept, level] if level.level > (old.level if isinstance(old, LevelRecord) else OLDEST) else kept
+    old_level = old.level if isinstance(old, LevelRecord) else OLDEST
+    if level.level > old_level:
+        kept.append(level)
+    return kept

@@ -56,9 +56,10 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
     by_pool: dict[int, list[CopysetRecord]] = {}
     for key in unrecorded(tables, monitor):
         if (report := monitor.leaders.get(key)) is not None:
+            pool_id, copyset_id = key
             members = tuple(sorted(report.voters))
-            copyset = CopysetRecord(pool=key[0], id=key[1], members=members, epoch=report.epoch, established=True)
-            by_pool.setdefault(key[0], []).append(copyset)
+            copyset = CopysetRecord(pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=True)
+            by_pool.setdefault(pool_id, []).append(copyset)
     records: list[EtcdRecord] = []
     pools = dict(tables.pools)
     for pool_id in by_pool.keys() - pools.keys():
@@ -70,7 +71,7 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
         copysets = by_pool.get(pool_id, [])
         if newest[pool.name] != pool_id:
             name = f"deleted-{pool_id}"
-            node = split_pool_name(pool.name)[1]
+            _, node = split_pool_name(pool.name)
             pool = replace(pool, name=local_pool_name(name, node) if node else name)
         elif not copysets:
             continue
@@ -83,9 +84,11 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
 
 
 def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
+    """Rebuild a pool's record from the shape of its copysets and the registration of one `member`."""
     one = tables.chunkservers[member]
     known = tables.chunkservers
-    replicas = Counter(len(each.members) for each in copysets).most_common(1)[0][0]
+    [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
+    # A member that is not registered counts as a zone of its own.
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(
         id=pool_id, name=one.pool, replicas=replicas,

@@ -56,8 +56,10 @@ def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) ->
 
     entry = facts.entry
     # A snapshot leaves the cut only when its clones are complete, and is forgotten only when none depends on it.
-    if (pending := entry.pending_clone) and not ((source := find(pending.volume, pending.sn)) and source.readable):
-        entry = entry.without_pending_clone()
+    if pending := entry.pending_clone:
+        source = find(pending.volume, pending.sn)
+        if not (source and source.readable):
+            entry = entry.without_pending_clone()
     facts.entry = replace(entry, sources=tuple(each for each in entry.sources if find(*each)))
 
 

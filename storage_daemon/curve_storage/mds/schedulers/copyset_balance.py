@@ -268,7 +268,9 @@ class _Balancer:
         """Return the best copyset to move between two chunkservers, or None. Those that `source` leads come last."""
         view = self._view
         assert view.by_member is not None
+        # Prefer fewer failed attempts, then a copyset that `source` does not lead, and then the lowest rating.
         rated: list[tuple[int, bool, float, CopysetKey]] = []
+        # The rating depends only on a copyset's size, which many have in common.
         ratings: dict[int, float | None] = {}
         for key in view.by_member.get(source, ()):
             if (size := view.sizes((key,))) not in ratings:

@@ -10,11 +10,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "leader"
+
+
+class _Transfer(NamedTuple):
+    """A transfer of a copyset's leadership from one chunkserver to another."""
+
+    group: CopysetView
+    source: int
+    target: int
 
 
 def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
@@ -23,17 +32,20 @@ def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
     At most `limit` transfers are in progress per pool. If `pool` is 0, all pools are balanced.
     """
     assert view.by_leader is not None
+    # The number of leaders, by pool ID and chunkserver ID.
     counts: dict[int, dict[int, int]] = {}
     for node, keys in view.by_leader.items():
         if node in view.nodes and view.nodes[node].online:
             for pool_id, _ in keys:
                 count = counts.setdefault(pool_id, {})
                 count[node] = count.get(node, 0) + 1
+    # Count the transfers in progress as if they had finished.
     running: dict[int, int] = {}
     for step in view.steps.values():
         if step.kind is StepKind.TRANSFER_LEADER and step.copyset in view.groups:
-            count = counts.setdefault(step.copyset[0], {})
-            running[step.copyset[0]] = running.get(step.copyset[0], 0) + 1
+            pool_id, _ = step.copyset
+            count = counts.setdefault(pool_id, {})
+            running[pool_id] = running.get(pool_id, 0) + 1
             former = view.groups[step.copyset].leader
             if former:
                 count[former] -= 1
@@ -80,7 +92,7 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
     assert view.by_member is not None
     for node, keys in view.by_member.items():
         if _may_keep_leaders(view, node) and view.nodes[node].warmed_up:
-            for pool in counts.keys() & {key[0] for key in keys}:
+            for pool in counts.keys() & {pool_id for pool_id, _ in keys}:
                 counts[pool].setdefault(node, 0)
 
 
@@ -101,17 +113,18 @@ def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: in
                 n for n in reached if n == source or (_may_keep_leaders(view, n) and count[n] <= count[source])
             )
             continue
-        if len(steps) + len(chain) > max(limit, len(chain) if not steps else 0):
+        # The first chain may exceed the limit, because it could otherwise never run.
+        if steps and len(steps) + len(chain) > limit:
             exhausted.add(source)
             continue
-        for group, _, target in chain:
-            steps.append(
-                view.add_step(
-                    Step(group.key, StepKind.TRANSFER_LEADER, target, scheduler=NAME, why="balancing leaders")
-                )
+        for transfer in chain:
+            step = Step(
+                transfer.group.key, StepKind.TRANSFER_LEADER, transfer.target, scheduler=NAME, why="balancing leaders"
             )
+            steps.append(view.add_step(step))
+        # Each chunkserver within the chain gains one leader and loses another.
         count[source] -= 1
-        count[chain[-1][2]] += 1
+        count[chain[-1].target] += 1
         sources, fewest = _rank_sources(view, pool, count)
     return steps
 
@@ -138,36 +151,38 @@ def _can_take(view: ClusterView, pool: int, node: int) -> bool:
 
 def _find_chain(
     view: ClusterView, pool: int, count: dict[int, int], source: int
-) -> tuple[list[tuple[CopysetView, int, int]], Iterable[int]]:
+) -> tuple[list[_Transfer], Iterable[int]]:
     """Find the shortest chain of transfers from `source` to a chunkserver with at least two fewer leaders.
 
+    If `source` must give up all its leaders, any other chunkserver will do.
+
     Returns:
-        The chain as (copyset, from, to) tuples. If there is none, an empty chain and the chunkservers visited.
+        The chain. If there is none, an empty chain and the chunkservers visited.
     """
     forced = not _may_keep_leaders(view, source)
     goal = count[source] - 2
-    predecessors: dict[int, tuple[CopysetView, int]] = {}
+    # A breadth-first search, which remembers the transfer by which it first reached each chunkserver.
+    reached_by: dict[int, _Transfer] = {}
     queue = deque([source])
     while queue:
         current = queue.popleft()
-        neighbours = sorted(
-            ((count[m], m, group) for group in _movable(view, pool, current) for m in group.members
-             if m != current and m != source and m not in predecessors and _can_lead(view, group, m)),
-            key=lambda item: item[:2],
-        )  # fmt: skip
-        for load, node, group in neighbours:
-            if node in predecessors:
+        candidates = [
+            _Transfer(group, current, member)
+            for group in _movable(view, pool, current)
+            for member in group.members
+            if member != source and member not in reached_by and _can_lead(view, group, member)
+        ]
+        for transfer in sorted(candidates, key=lambda each: (count[each.target], each.target)):
+            if transfer.target in reached_by:
                 continue
-            predecessors[node] = (group, current)
-            if load <= goal or forced:
-                chain: list[tuple[CopysetView, int, int]] = []
-                while node != source:
-                    via, previous = predecessors[node]
-                    chain.append((via, previous, node))
-                    node = previous
-                return list(reversed(chain)), ()
-            queue.append(node)
-    return [], (source, *predecessors)
+            reached_by[transfer.target] = transfer
+            if forced or count[transfer.target] <= goal:
+                chain = [transfer]
+                while chain[0].source != source:
+                    chain.insert(0, reached_by[chain[0].source])
+                return chain, ()
+            queue.append(transfer.target)
+    return [], (source, *reached_by)
 
 
 def _movable(view: ClusterView, pool: int, node: int) -> Iterable[CopysetView]:

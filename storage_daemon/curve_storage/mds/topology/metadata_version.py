@@ -97,7 +97,11 @@ def _to_bitmap(ids: Iterable[int]) -> bytes:
 
 
 def _from_bitmap(bitmap: bytes) -> set[int]:
-    return {8 * at + bit for at, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1}
+    numbers: set[int] = set()
+    for at, byte in enumerate(bitmap):
+        if byte:
+            numbers.update(8 * at + bit for bit in range(8) if byte >> bit & 1)
+    return numbers
 
 
 def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
@@ -111,11 +115,13 @@ def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: Me
     """
     if mark.stamp <= settled:
         return False
+    first_versions = [first for _, first in terms]
     for position, (term, _) in enumerate(terms):
         if term == mark.term:
-            last = terms[position + 1][1] - 1 if position + 1 < len(terms) else newest
+            last = first_versions[position + 1] - 1 if position + 1 < len(terms) else newest
             return mark.stamp > last
-    forgotten = len(terms) >= KEPT_TERMS and mark.stamp < terms[0][1]
+    # An unknown term is from a lost history, unless it is so old that etcd no longer lists it.
+    forgotten = len(terms) >= KEPT_TERMS and mark.stamp < first_versions[0]
     return not forgotten
 
 

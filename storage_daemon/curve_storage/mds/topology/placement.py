@@ -98,7 +98,7 @@ def generate(
         taken: dict[str, int] = {}
         while len(chosen) < replicas:
             if unused:
-                zone = heapq.heappop(unused)[2]
+                _load, _tie_breaker, zone = heapq.heappop(unused)
             else:
                 zone = min((z for z, group in members.items() if taken[z] < len(group)), key=rank)
             best = _choose(members[zone], chosen, load, partners, rng)

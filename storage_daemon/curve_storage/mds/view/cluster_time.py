@@ -58,7 +58,8 @@ class ClusterClock:
         self._offsets[server] = wall - self._local.wall(), now
         if len(self._offsets) > _LARGE_CLUSTER_SERVERS and now - self._calculated_at < _RECALCULATE_INTERVAL:
             return
-        self._calculated_at, servers = now, count()
+        self._calculated_at = now
+        servers = count()
         self._offsets = {name: sample for name, sample in self._offsets.items() if now - sample[1] < _SAMPLE_TTL}
         offsets = [offset for offset, _ in self._offsets.values()]
         enough = 2 * len(offsets) > servers

@@ -85,6 +85,13 @@ def tenant_of(owner: str, labels: dict[str, str]) -> str:
     return f"namespace {namespace}" if namespace else f"owner {owner}"
 
 
+class _Measurement(NamedTuple):
+    """The usage of a volume, and the `deleted_ms` that the volume had when the measurement began."""
+
+    usage: VolumeUsage
+    deleted_ms: int
+
+
 class SpaceLedger:
     """Tracks how much pool space is charged to each volume (its account), with totals by pool and tenant."""
 
@@ -94,8 +101,7 @@ class SpaceLedger:
         self._accounts: dict[int, Account] = {}
         # By pool and tenant. The tenant "" stands for all.
         self._totals: dict[tuple[str, str], Totals] = {}
-        # The usage of each volume, with the `deleted_ms` that it had when the measurement began.
-        self._measured: dict[int, tuple[VolumeUsage, int]] = {}
+        self._measured: dict[int, _Measurement] = {}
         # For each volume, the bytes that each of its clones reads from it.
         self._readers: dict[int, dict[int, int]] = {}
         self._reclaimable: set[int] = set()
@@ -109,7 +115,7 @@ class SpaceLedger:
         """Store the usage of a volume. `entry` is its record from before the measurement began."""
         # A clone that is not complete does not show yet what it shares.
         if entry.pending_clone is None and self._measured.get(entry.id) != (usage, entry.deleted_ms):
-            self._measured[entry.id] = usage, entry.deleted_ms
+            self._measured[entry.id] = _Measurement(usage, entry.deleted_ms)
             self._changed.add(entry.id)
 
     def begin_early_purge(self, volumes: Iterable[int]) -> None:
@@ -132,7 +138,7 @@ class SpaceLedger:
     def usage(self, volume: int) -> VolumeUsage | None:
         """Return the last measurement of a volume, or None if there has been none in this leadership term."""
         measured = self._measured.get(volume)
-        return measured[0] if measured else None
+        return measured.usage if measured else None
 
     def account(self, volume: int) -> Account | None:
         """Return the space that is charged to a volume, or None if there is no such volume."""
@@ -238,6 +244,7 @@ class SpaceLedger:
                 self._update(volume)
 
     def _update(self, volume: int) -> None:
+        """Recompute a volume's account, and replace the old one in all totals and indexes."""
         entry = self._tables.entries.get(volume)
         old = self._accounts.get(volume)
         if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
@@ -319,11 +326,11 @@ class SpaceLedger:
         # A volume that is purged during a rollback stays incomplete, and is never measured.
         if entry.pending_clone and entry.status == DELETING:
             return False
-        return entry.id not in self._measured or self._measured[entry.id][1] != entry.deleted_ms
+        return entry.id not in self._measured or self._measured[entry.id].deleted_ms != entry.deleted_ms
 
     def _shared(self, entry: EntryRecord) -> dict[int, int]:
         if entry.id in self._measured:
-            return self._measured[entry.id][0].shared
+            return self._measured[entry.id].usage.shared
         return self._estimate_shared({source for source, _ in entry.sources} - {entry.id}, entry.size)
 
     def _snapshot_need(self, entry: EntryRecord) -> Need:

@@ -32,7 +32,10 @@ def may_be_mount_point(tables: Tables, monitor: ClusterMonitor, disk: int, now: 
     """
     record = tables.chunkservers[disk]
     own = monitor.servers.get(disk)
-    if tables.copysets_of.get(disk) or not record.is_local or (pool := tables.pool_named(record.pool)) is None:
+    if tables.copysets_of.get(disk) or not record.is_local:
+        return False
+    pool = tables.pool_named(record.pool)
+    if pool is None:
         return False
     for member in tables.members_in.get(pool.id, ()):
         other = monitor.servers.get(member)

@@ -139,7 +139,8 @@ class CopysetView:
 
     @property
     def is_local(self) -> bool:
-        return is_local_pool(self.place[1])
+        _kind, pool_name = self.place
+        return is_local_pool(pool_name)
 
 
 Keys = Collection[CopysetKey]
@@ -357,6 +358,7 @@ class ClusterView:
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
+        # The copyset can reach its number of zones only if each of its missing replicas gets an unused zone.
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
         size = max((max(node.per_copyset, node.size_of(group)) for node in keep), default=0)
         least = min((node.size_of(group) for node in keep), default=0)
@@ -366,15 +368,23 @@ class ClusterView:
 
         def rank(node: ChunkServerView) -> TargetRank:
             low_on_space = not self.has_free_space(node.id, size, 1)
+            penalties = tried.get(node.id, 0) + low_on_space
+            is_learner = node.id in group.learners
             return TargetRank(
-                0 if node.id in group.learners else (tried.get(node.id, 0) + low_on_space) // _PENALTIES_PER_TIER,
-                node.zone in used_zones, node.server in used_servers, node.id not in group.learners,
-                tried.get(node.id, 0) + low_on_space, low_on_space,
-                targets.fullness(node, self.stored(node.id), self.load[node.id]), node.id,
-            )  # fmt: skip
+                penalty_tier=0 if is_learner else penalties // _PENALTIES_PER_TIER,
+                zone_used=node.zone in used_zones,
+                server_used=node.server in used_servers,
+                needs_full_copy=not is_learner,
+                penalties=penalties,
+                low_on_space=low_on_space,
+                fullness=targets.fullness(node, self.stored(node.id), self.load[node.id]),
+                node=node.id,
+            )
 
+        if strict and not has_unused_zone:
+            return 0
         best: TargetRank | None = None
-        for _, chunkserver_id in targets.ranked if has_unused_zone or not strict else ():
+        for _, chunkserver_id in targets.ranked:
             node = self.nodes[chunkserver_id]
             if (strict and node.zone in used_zones) or node.id in group.members or node.id in group.stale_holders:
                 continue

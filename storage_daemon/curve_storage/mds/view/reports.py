@@ -221,34 +221,39 @@ class ClusterMonitor:
         known = self.leaders.get(key)
         if replica.leader:
             if known is None or replica.term >= known.term:
-                if known is not None and known.leader != chunkserver and known.leader in self.servers:
-                    self.servers[known.leader].leads.discard(key)
-                self.leaders[key] = LeaderReport(
-                    chunkserver,
-                    replica.term,
-                    replica.epoch,
-                    replica.voters,
-                    replica.learners,
-                    replica.change,
-                    replica.change_error,
-                    replica.unreached,
-                    replica.behind,
-                    replica.change_progress,
-                )
-                if replica.size is not None:
-                    self.sizes[key] = replica.size
-                if replica.learners or replica.behind:
-                    self.lagging.add(key)
-                else:
-                    self.lagging.discard(key)
-                if known is None or known.leader != chunkserver:
-                    state.leads.add(key)
-                    self._leaderless_since.pop(key, None)
-                    self.leaderless.discard(key)
+                self._record_leader(chunkserver, key, replica)
         elif known is None:
             self.leaderless.add(key)
         elif known.leader == chunkserver:
             self._no_leader(key, state)
+
+    def _record_leader(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> None:
+        """Record the report of a copyset's current leader, which may have replaced another."""
+        former = self.leaders.get(key)
+        if former is None or former.leader != chunkserver:
+            if former is not None and former.leader in self.servers:
+                self.servers[former.leader].leads.discard(key)
+            self.servers[chunkserver].leads.add(key)
+            self._leaderless_since.pop(key, None)
+            self.leaderless.discard(key)
+        self.leaders[key] = LeaderReport(
+            chunkserver,
+            replica.term,
+            replica.epoch,
+            replica.voters,
+            replica.learners,
+            replica.change,
+            replica.change_error,
+            replica.unreached,
+            replica.behind,
+            replica.change_progress,
+        )
+        if replica.size is not None:
+            self.sizes[key] = replica.size
+        if replica.learners or replica.behind:
+            self.lagging.add(key)
+        else:
+            self.lagging.discard(key)
 
     def full_report(self, chunkserver: int, named: set[CopysetKey], expected: set[CopysetKey], now: float) -> None:
         """Process a heartbeat that lists all of a chunkserver's replicas (`named`).

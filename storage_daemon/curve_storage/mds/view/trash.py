@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.ledger import Need, SpaceLedger
@@ -58,6 +59,14 @@ def choose_to_purge(
     return sorted(chosen), freed
 
 
+class _TrashedVolume(NamedTuple):
+    """A volume in the trash. The emptiest sorts first, and among equals the one that was deleted first."""
+
+    fullness: float
+    deleted_ms: int
+    id: int
+
+
 def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, provisionable: int) -> list[int]:
     """Return the volumes to purge so that the trash has at most twice as many segments as a full pool.
 
@@ -65,20 +74,26 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, pro
     tenant with the most segments in the trash loses its emptiest volumes.
     """
     sizes: Counter[str] = Counter()
-    volumes: dict[str, list[tuple[float, int, int]]] = {}
+    volumes: dict[str, list[_TrashedVolume]] = {}
     for entry in tables.trashed():
-        if entry.pool == pool and not ledger.is_purged(entry) and (size := tables.allocated(entry.id)):
-            account = ledger.account(entry.id)
-            if account is not None and account.need is Need.TRASH and not account.is_estimate:
-                sizes[account.tenant] += size
-                volumes.setdefault(account.tenant, []).append((account.charged / size, entry.deleted_ms, entry.id))
+        if entry.pool != pool or ledger.is_purged(entry):
+            continue
+        size = tables.allocated(entry.id)
+        account = ledger.account(entry.id) if size else None
+        if account is not None and account.need is Need.TRASH and not account.is_estimate:
+            sizes[account.tenant] += size
+            trashed = _TrashedVolume(account.charged / size, entry.deleted_ms, entry.id)
+            volumes.setdefault(account.tenant, []).append(trashed)
     excess = sizes.total() - max(_MIN_SEGMENTS_BYTES, 2 * provisionable)
-    for each in volumes.values() if excess > 0 else ():
+    if excess <= 0:
+        return []
+    for each in volumes.values():
         each.sort(reverse=True)
     chosen = []
     while excess > 0:
         tenant = max(sizes, key=sizes.__getitem__)
-        chosen.append(volume := volumes[tenant].pop()[2])
+        volume = volumes[tenant].pop().id
+        chosen.append(volume)
         sizes[tenant] -= tables.allocated(volume)
         excess -= tables.allocated(volume)
     return chosen
