@@ -465,9 +465,11 @@ def _parse_endpoint(endpoint: str, config: EtcdConfig) -> tuple[str, bool]:
     scheme, separator, address = endpoint.rpartition("://")
     address = address.rstrip("/")
     host, colon, port = address.rpartition(":")
-    if (separator and scheme not in ("http", "https")) or not colon or not host or not port.isdigit():
+    has_valid_scheme = not separator or scheme in ("http", "https")
+    if not (has_valid_scheme and host and colon and port.isdigit()):
         raise InvalidArgument(f"{endpoint!r} is not an etcd endpoint", todo="Use host:port or https://host:port")
-    return address, scheme == "https" or (not separator and config.tls is not None)
+    uses_tls = scheme == "https" if separator else config.tls is not None
+    return address, uses_tls
 
 
 _TARGETS = {"create": "CREATE", "mod": "MOD", "version": "VERSION", "value": "VALUE"}

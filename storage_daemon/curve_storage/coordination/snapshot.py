@@ -103,7 +103,7 @@ def _verify(file: File) -> None:
 
 def _newest_meta(file: File) -> tuple[int, int]:
     """Return the page size and root page of a bbolt database, from the newer of its two meta pages that is intact."""
-    size = _META.unpack_from(file, _PAGE.size)[2]
+    _magic, _version, size, *_ = _META.unpack_from(file, _PAGE.size)
     metas = []
     for start in (_PAGE.size, size + _PAGE.size):
         magic, version, _, _, root, _, _, pages, transaction, stored = _META.unpack_from(file, start)
@@ -132,8 +132,9 @@ def _walk(file: File, size: int, start: int, depth: int = 0) -> Iterator[tuple[b
     for number in range(count):
         at = start + _PAGE.size + number * _LEAF_ELEMENT.size
         if flags == _BRANCH:
-            yield from _walk(file, size, _BRANCH_ELEMENT.unpack_from(file, at)[2] * size, depth + 1)
+            _key_position, _key_length, child_page = _BRANCH_ELEMENT.unpack_from(file, at)
+            yield from _walk(file, size, child_page * size, depth + 1)
         else:
-            _, position, key, value = _LEAF_ELEMENT.unpack_from(file, at)
-            middle = at + position + key
-            yield file[at + position : middle], file[middle : middle + value]
+            _, position, key_length, value_length = _LEAF_ELEMENT.unpack_from(file, at)
+            key_end = at + position + key_length
+            yield file[at + position : key_end], file[key_end : key_end + value_length]

@@ -41,7 +41,8 @@ class _Ring:
         if last == self._last:
             self._merge(row)
         for slot in range(max(self._last, last - self._length) + 1, last + 1):
-            self._last, self._counts = slot, [0] * self._width
+            self._last = slot
+            self._counts = [0] * self._width
             self._merge(row if slot >= first else [None] * self._width)
 
     def _merge(self, row: Sequence[float | None]) -> None:

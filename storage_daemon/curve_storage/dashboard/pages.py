@@ -109,10 +109,16 @@ def _sum(state: ClusterState, metric: str, **labels: str) -> float | None:
 
 
 def _list_claims(view: View, volumes: Sequence[Volume]) -> list[ClaimRow]:
+    # The findings are sorted worst first, so in reverse order the worst of each claim is stored last.
     worst = {name: each.severity for each in reversed(view.findings) if each.severity != INFO for name in each.claims}
     rows = []
     for volume in volumes:
-        use = "pending" if not volume.path else "in use" if volume.nodes else "unused"
+        if not volume.path:
+            use = "pending"
+        elif volume.nodes:
+            use = "in use"
+        else:
+            use = "unused"
         status = "unknown" if view.outage else worst.get(volume.name, use)
         rows.append(ClaimRow(volume.name, status, volume, view.rates.claims.get(volume.name)))
     return rows

@@ -6,6 +6,7 @@ import hmac
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.clock import Clock
@@ -36,6 +37,14 @@ class _Session:
     expires: float
 
 
+class _CheckedToken(NamedTuple):
+    """The result of checking a token's access to `namespaces`, which is valid until the monotonic time `expires`."""
+
+    expires: float
+    namespaces: frozenset[str]
+    viewer: Viewer
+
+
 class Sessions:
     """Stores the sessions of signed-in users. Bearer tokens stay in memory, and a browser gets only a random ID.
 
@@ -48,7 +57,7 @@ class Sessions:
         self._clock = clock
         self._key = secrets.token_bytes(32)
         self._sessions: dict[str, _Session] = {}
-        self._checked: dict[str, tuple[float, frozenset[str], Viewer]] = {}
+        self._checked: dict[str, _CheckedToken] = {}
         self._authentications = FairQueue(slots=_MAX_CONCURRENT_AUTHENTICATIONS, max_requests=MAX_WAITING_REQUESTS)
         self._authorizations = FairQueue(max_requests=MAX_WAITING_REQUESTS)
 
@@ -91,8 +100,8 @@ class Sessions:
                 return viewer
             csrf = hmac.new(self._key, user.name.encode(), "sha256").hexdigest()
             viewer = Viewer(user, await self._access.find_scope(user, namespaces), csrf)
-            self._checked = {key: entry for key, entry in self._checked.items() if entry[0] > now}
-            self._checked[token] = (now + RECHECK_SECONDS, frozenset(namespaces), viewer)
+            self._checked = {key: entry for key, entry in self._checked.items() if entry.expires > now}
+            self._checked[token] = _CheckedToken(now + RECHECK_SECONDS, frozenset(namespaces), viewer)
             return viewer
 
     def _find_checked(self, token: str, namespaces: Collection[str]) -> Viewer | None:

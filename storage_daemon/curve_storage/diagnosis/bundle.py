@@ -41,7 +41,9 @@ def write_bundle(file: BinaryIO, states: Sequence[ClusterState], files: Iterable
     with tarfile.open(fileobj=file, mode="w:gz", compresslevel=3) as archive:
         for name, data in chain([(_STATES, msgspec.json.encode(list(states))), ("findings.json", findings)], files):
             member = tarfile.TarInfo(name)
-            member.size, member.mtime, member.mode = len(data), int(states[-1].time), 0o600
+            member.size = len(data)
+            member.mtime = int(states[-1].time)
+            member.mode = 0o600
             archive.addfile(member, io.BytesIO(data))
 
 

@@ -59,7 +59,8 @@ async def collect_state(
 async def _scrape(session: aiohttp.ClientSession, target: Target) -> Scrape:
     try:
         async with session.get(f"http://{target.address}/metrics", raise_for_status=True) as response:
-            now, text = time.time(), await response.text("utf-8")
+            now = time.time()
+            text = await response.text("utf-8")
         return Scrape(target=target, time=now, series=await asyncio.wrap_future(_PARSER.submit(parse, text)))
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return Scrape(target=target, time=time.time(), error=str(error) or "the request timed out")

@@ -148,12 +148,18 @@ def _to_point(snapshot: VolumeSnapshot, volume: Volume, *, is_damaged: bool = Fa
     error = "" if snapshot.ready or WAITING_FOR_SET in snapshot.error else snapshot.error
     if is_damaged:
         error = "a verification has found damage"
+    if error:
+        state = "failed"
+    elif snapshot.ready:
+        state = "ready"
+    else:
+        state = "pending"
     return RestorePoint(
         reference=snapshot.name,
         name=snapshot.name,
         kind=snapshot.kind,
         time=snapshot.taken or snapshot.created,
-        state="failed" if error else "ready" if snapshot.ready else "pending",
+        state=state,
         error=error,
         is_inherited=max(snapshot.created, snapshot.taken) < volume.created,
     )
@@ -198,10 +204,14 @@ class _Facts:
         verification = _assess_verification(backups)
         problem = backup_problem or replication_problem
         has_copy = backup.time is not None or replication.time is not None
-        verdict = UNPROTECTED if not has_copy else AT_RISK if problem else PROTECTED
-        if not has_copy and not problem:
-            problem = _Problem("it has no backup" if self._has_store else "the cluster has no backup target")
+        if has_copy:
+            verdict = AT_RISK if problem else PROTECTED
+        else:
+            verdict = UNPROTECTED
+            no_backup = "it has no backup" if self._has_store else "the cluster has no backup target"
+            problem = problem or _Problem(no_backup)
 
+        # Whatever could not be read is reported as unknown, never as missing.
         is_blind = self._is_stale or "backups" in self._gaps or (self._has_store and not volume.backup_series)
         if is_blind or _has_only_unreadable(backups):
             ready = [each.time for each in requests if each.state == "ready"]

@@ -14,6 +14,11 @@ from curve_storage.diagnosis.samples import Target
 _COUNTER_SUFFIXES: Final = ("_total", "_sum", "_count")
 
 
+def _is_counter(name: str) -> bool:
+    """Return whether a value only grows. The name of a histogram's bucket has its upper bound after a colon."""
+    return ":" in name or name.endswith(_COUNTER_SUFFIXES)
+
+
 def changes(
     before: ClusterState, after: ClusterState, metric: str
 ) -> Iterator[tuple[Target, dict[str, str], dict[str, float]]]:
@@ -22,18 +27,24 @@ def changes(
     Yield the series' daemon, its labels and its rates. A series whose counters were reset by a restart is left out. One
     that did not change has no rates.
     """
-    earlier = {(s.target.name, *each.labels.values()): (s.time, each.values) for s, each, _ in before.select(metric)}
+    earlier = {
+        (scrape.target.name, *series.labels.values()): (scrape.time, series.values)
+        for scrape, series, _ in before.select(metric)
+    }
     for scrape, series, _ in after.select(metric):
-        time, old = earlier.get((scrape.target.name, *series.labels.values()), (math.inf, {}))
-        if time < scrape.time:
-            changed = {} if series.values == old else series.values
-            rates = {
-                name: (value - old[name]) / (scrape.time - time)
-                for name, value in changed.items()
-                if name in old and (":" in name or name.endswith(_COUNTER_SUFFIXES))
-            }
-            if min(rates.values(), default=0) >= 0:
-                yield scrape.target, series.labels, rates
+        key = (scrape.target.name, *series.labels.values())
+        if key not in earlier:
+            continue
+        time, old = earlier[key]
+        seconds = scrape.time - time
+        if seconds <= 0:
+            continue
+        changed = {} if series.values == old else series.values
+        rates = {
+            name: (value - old[name]) / seconds for name, value in changed.items() if name in old and _is_counter(name)
+        }
+        if min(rates.values(), default=0) >= 0:
+            yield scrape.target, series.labels, rates
 
 
 def mean(rates: Mapping[str, float], histogram: str) -> float | None:

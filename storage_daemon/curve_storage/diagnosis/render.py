@@ -87,9 +87,10 @@ def render_findings(findings: Sequence[Finding]) -> RenderableType:
 def _list_findings(findings: Sequence[Finding]) -> RenderableType:
     rows: list[tuple[str, str]] = []
     for each in findings:
+        count = f"{len(each.claims)}: " if len(each.claims) > 1 else ""
         details = [
             ("  evidence", each.evidence),
-            ("  PVCs", f"{len(each.claims)}: " * (len(each.claims) > 1) + format_names(each.claims)),
+            ("  PVCs", count + format_names(each.claims)),
             *(("  effect", _describe_effect(effect)) for effect in each.effects),
             ("  remedy", each.remedy),
             ("  see", f"docs/{each.runbook}"),
@@ -137,15 +138,22 @@ def render_impact(impact: Impact) -> RenderableType:
 
 
 def _format_age(latest: Latest, now: float) -> str:
-    if latest.state == "unknown" or latest.time is None:
-        return "unknown" if latest.state == "unknown" else "none"
+    """Format an age in the largest unit of which it has at least two, such as "36h" or "2d"."""
+    if latest.state == "unknown":
+        return "unknown"
+    if latest.time is None:
+        return "none"
     seconds = max(now - latest.time, 0)
-    unit, length = next((each for each in (("d", 86400), ("h", 3600), ("m", 60)) if seconds >= 2 * each[1]), ("s", 1))
-    return f"{seconds // length:.0f}{unit}"
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:.0f}{unit}"
+    return f"{int(seconds)}s"
 
 
 def _format_schedule(schedule: Schedule) -> str:
-    return schedule.name + (" (suspended)" if schedule.suspended else " (failing)" if schedule.error else "")
+    if schedule.suspended:
+        return f"{schedule.name} (suspended)"
+    return f"{schedule.name} (failing)" if schedule.error else schedule.name
 
 
 def render_protection(rows: Sequence[Protection], now: float) -> RenderableType:

@@ -162,9 +162,12 @@ class DirectReader:
         position = 0
         low = start - before
         high = end + after
-        for part in known[1]:
+        _, parts = known
+        # `position` is the offset of the current part in the object.
+        for part in parts:
             first, last = max(low, position), min(high, position + part.length)
             if first == low and last == high:
+                # One part has everything, so its chunkserver can send checksums instead of the margins.
                 requests.append((part.address, READ.pack(start - position, end - start, before, after) + part.ticket))
                 low, high = start, end
                 break
@@ -208,7 +211,8 @@ class DirectReader:
             connection = connections[len(replies)]
             # Errors that the chunkserver has sent do not name its address.
             if isinstance(error, (DeadlineExceeded, Unavailable)) and error.where == connection.channel.address:
-                connection.has_failed, connection.retry_at = True, self._loop.time() + _RECONNECT_INTERVAL
+                connection.has_failed = True
+                connection.retry_at = self._loop.time() + _RECONNECT_INTERVAL
             return None
         finally:
             for future in futures[len(replies) :]:

@@ -137,11 +137,14 @@ class DirectoryStore:
     def _names(self, after: str, directory: str) -> Iterator[str]:
         """Yield the object names that sort after `after`, in order. With `directory`, yield only those in it."""
         with os.scandir(self._root) as entries:
-            tops = sorted(entry.name + "/" * entry.is_dir() for entry in entries if directory in ("", entry.name))
+            selected = [entry for entry in entries if not directory or entry.name == directory]
+            tops = sorted(f"{entry.name}/" if entry.is_dir() else entry.name for entry in selected)
         for top in tops:
             if not top.endswith("/"):
-                yield from [top] * (top > after)
+                if top > after:
+                    yield top
                 continue
+            # List the subdirectory page by page, unless all of its names sort before `after`.
             while top > after or after.startswith(top):
                 with os.scandir(self._root / top) as entries:
                     names = heapq.nsmallest(

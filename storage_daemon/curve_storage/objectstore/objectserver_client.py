@@ -156,12 +156,14 @@ class ObjectServerClient:
                     await self._drop_connection(holder, channel)
                 if not hops:
                     raise
-                holder, redirected = error.leader, bool(error.leader)
+                holder = error.leader
+                redirected = bool(error.leader)
             except (Unavailable, DeadlineExceeded) as error:
                 # The server itself returned this error, so the connection works.
                 if error.where != address:
                     raise
-                self._suspect_holder, timed_out = True, isinstance(error, DeadlineExceeded)
+                self._suspect_holder = True
+                timed_out = isinstance(error, DeadlineExceeded)
                 if timed_out or redirected:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
                 timed_out = timed_out and not pinging

@@ -126,7 +126,8 @@ class UploadMonitor:
         if now - self._sampled_at >= max_age:
             # If the descriptors cannot be listed, no progress is seen, and the timeout limits the whole upload.
             with suppress(OSError):
-                previous, self._connections = self._connections, _read_connections(now)
+                previous = self._connections
+                self._connections = _read_connections(now)
                 for name in previous.keys() & self._connections.keys():
                     self._connections[name].follow(previous[name], now)
             self._sampled_at = now

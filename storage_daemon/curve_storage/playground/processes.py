@@ -40,6 +40,15 @@ class ProcessUsage:
     memory: int
 
 
+# Positions among the fields that `_stat` returns; see proc_pid_stat(5).
+_STATE = 0
+_USER_TICKS = 11
+_SYSTEM_TICKS = 12
+_THREADS = 17
+_START_TIME = 19
+_RESIDENT_PAGES = 21
+
+
 def _stat(pid: int) -> list[str] | None:
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
@@ -55,9 +64,9 @@ def identity(pid: int) -> ProcessIdentity | None:
     A zombie counts as exited only once its other threads are gone, because until then it holds its ports and locks.
     """
     fields = _stat(pid)
-    if fields is None or (fields[0] in ("Z", "X") and int(fields[17]) <= 1):
+    if fields is None or (fields[_STATE] in ("Z", "X") and int(fields[_THREADS]) <= 1):
         return None
-    return ProcessIdentity(pid, int(fields[19]))
+    return ProcessIdentity(pid, int(fields[_START_TIME]))
 
 
 def is_alive(known: ProcessIdentity | None) -> bool:
@@ -69,7 +78,11 @@ def usage(pid: int) -> ProcessUsage | None:
     if fields is None:
         return None
     page = os.sysconf("SC_PAGE_SIZE")
-    return ProcessUsage(fields[0], (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[21]) * page)
+    return ProcessUsage(
+        fields[_STATE],
+        (int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) / _TICKS,
+        int(fields[_RESIDENT_PAGES]) * page,
+    )
 
 
 def command_line(pid: int) -> list[str]:

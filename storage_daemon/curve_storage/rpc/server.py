@@ -77,8 +77,11 @@ class ErrorInterceptor(aio.ServerInterceptor):
     ) -> Callable[[Any, _Context], Awaitable[Any]]:
         async def call(request: Any, context: _Context) -> Any:
             self._anonymous.on_call(context)
-            if self._overload is not None and timeout_ms.isdecimal() and (left := context.time_remaining()) is not None:
-                self._overload.record_wait(method, float(timeout_ms) / 1000 - left)
+            if self._overload is not None and timeout_ms.isdecimal():
+                # The part of the client's timeout that has already passed is how long the call has waited.
+                left = context.time_remaining()
+                if left is not None:
+                    self._overload.record_wait(method, float(timeout_ms) / 1000 - left)
             with logs.request_context(request_id):
                 started = perf_counter()
                 code = "ok"

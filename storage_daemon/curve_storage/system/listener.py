@@ -74,7 +74,8 @@ class Listener:
     def assign(self, transport: asyncio.BaseTransport | None, client: str) -> None:
         """Count a connection for an authenticated client instead of its address, which a proxy shares with others."""
         peer = transport.get_extra_info("peername") if transport is not None else None
-        if peer and (connection := self._by_peer.get(peer[:2])) is not None and connection.client != client:
+        connection = self._by_peer.get(peer[:2]) if peer else None
+        if connection is not None and connection.client != client:
             self._remove(connection)
             connection.client = client
             self._add(connection)

@@ -55,15 +55,22 @@ def parse(text: str) -> list[Mount]:
         tail = right.split(" ")
         if not separator or len(fields) < 6 or len(tail) < 3:
             continue
-        major, _, minor = fields[2].partition(":")
+        _mount_id, _parent_id, device, root, target, options = fields[:6]
+        filesystem, source, super_options = tail[:3]
+        major, _, minor = device.partition(":")
         if not (major.isdecimal() and minor.isdecimal()):
             continue
         entries.append(
             Mount(
-                (int(major), int(minor)), _unescape(fields[3]), Path(_unescape(fields[4])), tail[0],
-                _unescape(tail[1]), frozenset(fields[5].split(",")), frozenset(tail[2].split(",")),
+                device=(int(major), int(minor)),
+                root=_unescape(root),
+                target=Path(_unescape(target)),
+                filesystem=filesystem,
+                source=_unescape(source),
+                options=frozenset(options.split(",")),
+                super_options=frozenset(super_options.split(",")),
             )
-        )  # fmt: skip
+        )
     return entries
 
 

@@ -21,7 +21,12 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     running = set(disk_ids(state).values())
     for reason in (*state.status.reasons, *state.status.notices):
         code = reason.code if reason.code in entries() else "other_reason"
-        subject = f"disk/{reason.disk}" if reason.disk else f"pool/{reason.pool}" if reason.pool else "cluster"
+        if reason.disk:
+            subject = f"disk/{reason.disk}"
+        elif reason.pool:
+            subject = f"pool/{reason.pool}"
+        else:
+            subject = "cluster"
         evidence = reason.message.removesuffix(f". {remedy(code)}")
         name, places = _locate(code, disks.get(reason.disk), pools.get(reason.pool, ""))
         finding = make_finding(code, subject, evidence, _find_affected(state, reason), name=name, places=places)

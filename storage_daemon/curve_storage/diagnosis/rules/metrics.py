@@ -151,11 +151,13 @@ def _check_quotas(state: ClusterState) -> Iterator[Finding]:
     for unit in ("bytes", "inodes"):
         for _, series, used in state.select(f"curve_volume_used_{unit}"):
             total = used + series.values.get(f"curve_volume_available_{unit}", math.inf)
-            if total and used >= _FULL_QUOTA_FRACTION * total and (name := block_names.get(series.labels["volume"])):
+            is_full = total != 0 and used >= _FULL_QUOTA_FRACTION * total
+            if is_full and (name := block_names.get(series.labels["volume"])):
                 yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {total:,.0f} {unit} are used")
         for _, series, used in state.select(f"curve_fs_claim_used_{unit}"):
-            quota = series.values.get(f"curve_fs_claim_quota_{unit}")
-            if quota and used >= _FULL_QUOTA_FRACTION * quota and (name := names.get(directory_path(series.labels))):
+            quota = series.values.get(f"curve_fs_claim_quota_{unit}", 0)
+            is_full = quota != 0 and used >= _FULL_QUOTA_FRACTION * quota
+            if is_full and (name := names.get(directory_path(series.labels))):
                 yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {quota:,.0f} {unit} are used")
 
 
