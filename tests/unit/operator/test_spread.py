@@ -1,294 +1,335 @@
-"""Tests for spreading replicas when nodes join a small cluster, using the real operator plans and MDS schedulers."""
+"""Test how replicas and MDS pods spread when nodes join a small cluster.
+
+In addition to each test's own assertions, `SimulatedCluster` checks in every round that no copyset is put at risk.
+"""
 
 from __future__ import annotations
 
-import random
-from dataclasses import replace
+import copy
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any
 
 import pytest
 
-from curve_operator import names
 from curve_operator.model.actions import Delete
-from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
 from curve_operator.model.placement import ZONE_LABEL, Node
-from curve_storage.mds.schedulers.copyset_balance import balance, drain, find_zone_violations, spread
-from curve_storage.mds.state.records import ChunkServerRecord
-from curve_storage.mds.topology import placement
-from curve_storage.mds.view import model as scheduled
-from curve_storage.mds.view.model import ClusterView, CopysetView, StepKind
-from tests.unit.operator.plan_view import applied
-
-TiB = 1 << 40
-THREE = [{"path": f"/d{number}"} for number in range(3)]
+from tests.unit.operator.conftest import World
+from tests.unit.operator.simulated_cluster import SimulatedCluster, TiB
 
 
-def spec(first: Any = THREE, others: Any = THREE[:1], **metaserver: Any) -> dict[str, Any]:
-    selected = [{"name": "n0", "directories": first}]
+def directories(count: int) -> list[dict[str, str]]:
+    return [{"path": f"/d{number}"} for number in range(count)]
+
+
+def cluster_spec(
+    *, disks_on_first_node: int = 3, disks_on_others: int = 1, metaserver: dict[str, object] | None = None
+) -> dict[str, object]:
+    """Return a CurveCluster spec that uses every node. The first node is n0."""
     return {
-        "storage": {"nodeSelector": {}, "directories": others, "nodes": selected},
-        "metaserver": metaserver,
+        "storage": {
+            "nodeSelector": {},
+            "directories": directories(disks_on_others),
+            "nodes": [{"name": "n0", "directories": directories(disks_on_first_node)}],
+        },
+        "metaserver": metaserver or {},
     }
 
 
-class Cluster:
-    """A simulated cluster. Daemons register from their ConfigMaps, and each MDS step takes one round."""
-
-    def __init__(self, world: Any) -> None:
-        self.world = world
-        self.capacity: dict[str, int] = {}
-        self.groups: dict[tuple[int, int], CopysetView] = {}
-        self.daemons: dict[int, str] = {}
-        self.nodes: dict[int, str] = {}
-        self._pools: dict[int, str] = {}
-        self._started: dict[str, str] = {}
-
-    def run(self, rounds: int = 100) -> None:
-        """Run reconciles and scheduler rounds until nothing changes, but at most `rounds` times."""
-        for _ in range(rounds):
-            plan = self.world.step()
-            self._never_two([name for name in applied(plan) if self._restarts(name)], "restart")
-            budget = self.world.objects["PodDisruptionBudget", "demo-chunkserver"]["spec"]["selector"]
-            self._never_two(budget["matchExpressions"][0].get("values", []), "may be evicted")
-            self._start()
-            moved = self._schedule()
-            self.world.later(seconds=20)
-            if not plan.actions and not moved and not plan.updating:
-                self.world.step()
-                return
-
-    def _restarts(self, name: str) -> bool:
-        annotations = self.world.objects["StatefulSet", name]["metadata"]["annotations"]
-        return bool(self._started.get(name) != annotations[names.ANNOTATION_TEMPLATE])
-
-    def _never_two(self, daemons: list[str], what: str) -> None:
-        for group in self.groups.values():
-            assert sum(self.daemons[member] in daemons for member in group.members) < 2, f"{daemons} {what} together"
-
-    def _start(self) -> None:
-        world = self.world
-        world.run_deployments()
-        views = {view.id: view for view in world.mds.chunkservers}
-        for name in [name for kind, name in world.objects if kind == "StatefulSet"]:
-            item = world.objects["StatefulSet", name]
-            fresh = self._restarts(name)
-            self._started[name] = item["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]
-            role = item["metadata"]["labels"][names.LABEL_COMPONENT]
-            if not fresh:
-                item["status"]["observedGeneration"] = item["metadata"]["generation"]
-                continue
-            world.run(name)
-            if role in ("chunkserver", "metaserver"):
-                number = next((n for n, each in self.daemons.items() if each == name), len(self.daemons) + 1)
-                node = item["metadata"]["annotations"][names.ANNOTATION_NODE]
-                self.daemons[number] = name
-                self.nodes[number] = node
-                config = world.observed().configuration(name, role)
-                views[number] = ChunkserverView(
-                    number, f"{world.pods[-1]['status']['podIP']}:1", config["server"], config["zone"],
-                    config["pool"], True, "normal", 100, meta=role == "metaserver",
-                    draining=number in views and views[number].draining,
-                )  # fmt: skip
-        world.mds = MdsView(
-            cluster_id="c-1", health="healthy", chunkservers=tuple(views.values()), retired=world.mds.retired
-        )
-        while world.pools_made:
-            pool = world.pools_made.pop()
-            self._pools[int(pool.meta)] = pool.name
-            disks = [
-                placement.PlacementCandidate(v.id, v.zone, v.server) for v in views.values() if v.meta == pool.meta
-            ]
-            made = placement.generate(disks, replicas=3, zones=3, count=6 if pool.meta else 24, rng=random.Random(1))
-            for number, members in enumerate(made.copysets):
-                key = (int(pool.meta), number)
-                self.groups[key] = CopysetView(key, members, members[0], place=(int(pool.meta), pool.name))
-
-    def _view(self) -> ClusterView:
-        nodes = {}
-        for each in self.world.mds.chunkservers:
-            texts = dict.fromkeys(("uuid", "secret", "address", "pool"), "")
-            machine = ChunkServerRecord(id=each.id, server=each.server, zone=each.zone, **texts).machine  # type: ignore[arg-type]
-            place = (int(each.meta), each.pool)
-            nodes[each.id] = scheduled.ChunkServerView(each.id, each.zone, machine, place, draining=each.draining)
-        return ClusterView(nodes, dict(self.groups))
-
-    def _schedule(self) -> bool:
-        world = self.world
-        view = self._view()
-        steps = [*drain(view), *spread(view), *balance(view, 0.05)]
-        for step in steps:
-            group = self.groups[step.copyset]
-            if step.kind is StepKind.TRANSFER_LEADER:
-                self.groups[group.key] = replace(group, leader=step.target)
-                continue
-            members = tuple(step.target if member == step.old else member for member in group.members)
-            self.groups[group.key] = replace(group, members=members)
-            assert self._apart(members) >= self._apart(group.members), f"{step}, which {step.why}, gathers copies"
-        view = self._view()
-        for each in world.mds.chunkservers:
-            size = self.capacity.get(self.nodes[each.id], 4 * TiB)
-            world.change(each.id, copysets=view.load[each.id], capacity=size)
-            if each.draining and not view.load[each.id]:
-                world.retire(each.id)
-        pools = []
-        for kind, name in self._pools.items():
-            count = sum(key[0] == kind for key in self.groups)
-            shared = sum(group.key[0] == kind for group in find_zone_violations(view))
-            pools.append(PoolView(name, 3, count, count, 4 * TiB, 0 if kind else TiB, shared))
-        world.mds = replace(world.mds, pools=tuple(pools))
-        return bool(steps)
-
-    def _apart(self, members: tuple[int, ...]) -> int:
-        return len({self.nodes[member] for member in members})
-
-    def is_apart(self) -> bool:
-        return len(self.groups) == 30 and all(self._apart(group.members) == 3 for group in self.groups.values())
-
-    def said(self) -> tuple[str, str]:
-        found = next(item for item in self.world.status().conditions if item.type == "ZonesSpread")
-        return found.reason, found.message
-
-    def metaservers(self) -> list[tuple[str, str]]:
-        return [(item.node, item.path.rpartition("/")[2]) for item in self.world.status().metaservers]
-
-
-def started(make_world: Any, wanted: Any, nodes: int = 1) -> Cluster:
-    cluster = Cluster(make_world(wanted, nodes=nodes))
+def start_cluster(spec: dict[str, object], *, nodes: int = 1) -> SimulatedCluster:
+    cluster = SimulatedCluster(World(spec, nodes=nodes))
     cluster.run()
     return cluster
 
 
-@pytest.mark.parametrize(
-    ("others", "arrivals"),
-    [(THREE[:1], [["n1", "n2"]]), (THREE, [["n1"], ["n2"]]), (THREE[:1], [["a"], ["b", "c"]])],
-    ids=["at-once", "one-by-one", "other-names"],
-)
-def test_every_replica_ends_up_on_a_separate_node(make_world: Any, others: Any, arrivals: list[list[str]]) -> None:
-    """Meanwhile, no copyset may span fewer nodes than before or have two members down."""
-    cluster = started(make_world, spec(others=others))
-    world = cluster.world
-    first = cluster.world.chunkservers()
-    assert (world.status().health, cluster.said()[0]) == ("Healthy", "TooFewNodes")
-    for nodes in arrivals:
-        world.nodes.extend(Node(name, {}) for name in nodes)
+# ---- From one node to three
+
+
+@dataclass(frozen=True)
+class Growth:
+    """How a cluster grows from one node. It settles after each group of new nodes."""
+
+    disks_on_new_nodes: int
+    node_groups: Sequence[Sequence[str]]
+
+
+GROWTHS = {
+    "at-once": Growth(disks_on_new_nodes=1, node_groups=[["n1", "n2"]]),
+    "one-by-one": Growth(disks_on_new_nodes=3, node_groups=[["n1"], ["n2"]]),
+    "other-names": Growth(disks_on_new_nodes=1, node_groups=[["a"], ["b", "c"]]),
+}
+
+
+@pytest.fixture(scope="module", params=GROWTHS)
+def grown(request: pytest.FixtureRequest) -> SimulatedCluster:
+    """Return a cluster that has grown from one node. Tests share it, and must copy it before they change it."""
+    growth = GROWTHS[request.param]
+    cluster = start_cluster(cluster_spec(disks_on_others=growth.disks_on_new_nodes))
+    for nodes in growth.node_groups:
+        cluster.add_nodes(*nodes)
         # Change a setting too, so that a rollout runs concurrently with the spreading.
-        world.resource["spec"]["logLevel"] = "debug" if len(world.nodes) > 2 else "info"
+        cluster.world.resource["spec"]["logLevel"] = "debug" if len(cluster.world.nodes) > 2 else "info"
         cluster.run()
-    assert cluster.is_apart() and cluster.said()[0] == "SpreadComplete"
-    status = world.status()
-    assert all((disk.zone, disk.server, disk.target_zone) == (disk.node, disk.node, "") for disk in status.disks)
-    assert len({node for node, _ in cluster.metaservers()}) == len(world.metaservers()) == 3
-    assert (status.health, status.notes, status.waiting_for) == ("Healthy", [], [])
-    assert all(view.copysets for view in world.mds.chunkservers), "the first node's disks stay in use"
+    return cluster
+
+
+def test_cluster_on_one_node_is_healthy_but_reports_too_few_nodes() -> None:
+    cluster = start_cluster(cluster_spec())
+    assert cluster.world.status().health == "Healthy"
+    assert cluster.spread_condition().reason == "TooFewNodes"
+
+
+def test_every_replica_ends_up_on_a_separate_node(grown: SimulatedCluster) -> None:
+    assert grown.is_spread()
+    assert grown.spread_condition().reason == "SpreadComplete"
+
+
+def test_grown_cluster_is_healthy_and_waits_for_nothing(grown: SimulatedCluster) -> None:
+    status = grown.world.status()
+    assert status.health == "Healthy"
+    assert status.notes == []
+    assert status.waiting_for == []
+
+
+def test_every_disk_ends_up_in_the_zone_of_its_node(grown: SimulatedCluster) -> None:
+    for disk in grown.world.status().disks:
+        assert (disk.zone, disk.server, disk.target_zone) == (disk.node, disk.node, "")
+
+
+def test_three_metaservers_end_up_on_three_nodes(grown: SimulatedCluster) -> None:
+    assert len(grown.world.metaservers()) == 3
+    assert len({metaserver.node for metaserver in grown.world.status().metaservers}) == 3
+
+
+def test_all_disks_of_the_first_node_stay_in_use(grown: SimulatedCluster) -> None:
+    assert all(disk.copysets for disk in grown.world.mds.chunkservers)
+
+
+def test_first_node_can_be_drained_after_spreading(grown: SimulatedCluster) -> None:
+    cluster = copy.deepcopy(grown)
+    world = cluster.world
+    chunkservers = [name for name in world.chunkservers() if "-n0-" in name]
+    assert len(chunkservers) == 3
+
+    # A drain cordons the node, and has evicted its first pod.
     world.nodes[0] = replace(world.nodes[0], unschedulable=True)
-    world.run(first[0], ready=False)
+    world.run(chunkservers[0], ready=False)
     world.step()
-    free = world.objects["PodDisruptionBudget", "demo-chunkserver"]["spec"]["selector"]["matchExpressions"][0]["values"]
-    assert {*first} <= {*free} and len([name for name in free if "-ms-n0" in name]) == 1
+
+    evictable = cluster.evictable_daemons()
+    assert set(chunkservers) <= set(evictable)
+    assert len([name for name in evictable if "-ms-n0" in name]) == 1
 
 
-def test_rollout_during_spreading_never_restarts_two_members_of_a_copyset(make_world: Any) -> None:
-    cluster = started(make_world, spec())
-    cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
-    while "still have two replicas in one zone" not in cluster.said()[1]:
+def test_rollout_during_spreading_never_restarts_two_members_of_a_copyset() -> None:
+    cluster = start_cluster(cluster_spec())
+    cluster.add_nodes("n1", "n2")
+    while "still have two replicas in one zone" not in cluster.spread_condition().message:
         cluster.run(rounds=1)
-        assert cluster.said()[0] != "SpreadComplete"
+        assert cluster.spread_condition().reason != "SpreadComplete", "the rollout must begin before spreading ends"
+
     cluster.world.resource["spec"]["storage"]["config"] = {"open_chunks": "99"}
     cluster.run()
-    assert cluster.is_apart()
+
+    assert cluster.is_spread()
 
 
-def test_zone_labels_are_adopted_without_colocating_replicas(make_world: Any) -> None:
-    cluster = Cluster(make_world(spec(), nodes=1, zones=lambda _: "a"))
+def test_zone_labels_are_adopted_without_colocating_replicas() -> None:
+    cluster = SimulatedCluster(World(cluster_spec(), nodes=1, zones=lambda _: "a"))
     cluster.run()
-    cluster.world.nodes.extend(Node(f"n{index}", {ZONE_LABEL: zone}) for index, zone in enumerate("abc", 1))
+
+    cluster.world.nodes += [Node("n1", {ZONE_LABEL: "a"}), Node("n2", {ZONE_LABEL: "b"}), Node("n3", {ZONE_LABEL: "c"})]
     cluster.run()
-    zones = {view.id: view.zone for view in cluster.world.mds.chunkservers}
-    assert all(sorted(zones[member] for member in group.members) == [*"abc"] for group in cluster.groups.values())
+
+    zone_of = {disk.id: disk.zone for disk in cluster.world.mds.chunkservers}
+    for copyset in cluster.copysets.values():
+        assert sorted(zone_of[member] for member in copyset.members) == ["a", "b", "c"]
 
 
-def test_status_explains_why_spreading_is_blocked(make_world: Any) -> None:
-    cluster = started(make_world, spec())
-    cluster.capacity = {"n2": TiB}
-    cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
+# ---- A new disk that is too small
+
+
+@pytest.fixture(scope="module")
+def short_of_space() -> SimulatedCluster:
+    """Return a cluster whose third node is too small for a replica of its 1 TiB of data. Tests share it."""
+    cluster = start_cluster(cluster_spec())
+    cluster.disk_size_by_node["n2"] = TiB
+    cluster.add_nodes("n1", "n2")
     cluster.run()
-    assert cluster.said()[0] == "InsufficientSpace"
-    assert "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks" in cluster.said()[1]
-    assert cluster.world.status().health == "Healthy" and not any(d.target_zone for d in cluster.world.status().disks)
-    cluster.capacity = {}
+    return cluster
+
+
+def test_status_explains_why_spreading_is_blocked(short_of_space: SimulatedCluster) -> None:
+    condition = short_of_space.spread_condition()
+    assert condition.reason == "InsufficientSpace"
+    assert "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks" in condition.message
+
+
+def test_blocked_spreading_leaves_the_cluster_healthy_and_its_zones_unchanged(short_of_space: SimulatedCluster) -> None:
+    status = short_of_space.world.status()
+    assert status.health == "Healthy"
+    assert not any(disk.target_zone for disk in status.disks)
+
+
+def test_spreading_resumes_when_there_is_enough_space(short_of_space: SimulatedCluster) -> None:
+    cluster = copy.deepcopy(short_of_space)
+    cluster.disk_size_by_node.clear()
+    # The first round changes nothing, and only reports the new size to the operator.
     cluster.run(rounds=1)
     cluster.run()
-    assert cluster.is_apart()
+    assert cluster.is_spread()
 
 
-@pytest.mark.parametrize("arrivals", [[["n1", "n2"]], [["a"], ["z"]]], ids=["at-once", "into-the-same-zone"])
-def test_chart_defaults_wait_on_one_node_and_form_healthy_cluster_on_three(make_world: Any, arrivals: Any) -> None:
-    wanted = {"storage": {"nodeSelector": {}, "directories": [{"percentage": 50}]}, "metaserver": {}}
-    cluster = started(make_world, wanted)
-    assert any("needs 3 chunkservers in 3 zones" in each for each in cluster.world.status().waiting_for)
-    for nodes in arrivals:
-        cluster.world.nodes.extend(Node(name, {}) for name in nodes)
+# ---- The chart's defaults, which have one disk on each node
+
+
+def chart_defaults() -> dict[str, object]:
+    return {"storage": {"nodeSelector": {}, "directories": [{"percentage": 50}]}, "metaserver": {}}
+
+
+def test_chart_defaults_wait_on_one_node() -> None:
+    cluster = start_cluster(chart_defaults())
+    assert any("needs 3 chunkservers in 3 zones" in reason for reason in cluster.world.status().waiting_for)
+
+
+@pytest.mark.parametrize("node_groups", [[["n1", "n2"]], [["a"], ["z"]]], ids=["at-once", "into-the-same-zone"])
+def test_chart_defaults_form_a_healthy_cluster_on_three_nodes(node_groups: list[list[str]]) -> None:
+    cluster = start_cluster(chart_defaults())
+    for nodes in node_groups:
+        cluster.add_nodes(*nodes)
         cluster.run()
-    assert cluster.is_apart() and (cluster.world.status().health, cluster.said()[0]) == ("Healthy", "SpreadComplete")
+    assert cluster.is_spread()
+    assert cluster.spread_condition().reason == "SpreadComplete"
+    assert cluster.world.status().health == "Healthy"
 
 
-def test_metaservers_move_when_their_node_list_changes(make_world: Any) -> None:
-    cluster = started(make_world, spec(nodes=["n0"]), nodes=3)
-    assert cluster.metaservers() == [("n0", f"meta{number}") for number in range(3)]
-    cluster.world.resource["spec"] = spec(nodes=["n0", "n1", "n2"])
+# ---- Metaservers
+
+
+def test_metaservers_move_when_their_node_list_changes() -> None:
+    cluster = start_cluster(cluster_spec(metaserver={"nodes": ["n0"]}), nodes=3)
+    assert cluster.metaserver_directories() == ["n0/meta0", "n0/meta1", "n0/meta2"]
+
+    cluster.world.resource["spec"] = cluster_spec(metaserver={"nodes": ["n0", "n1", "n2"]})
     cluster.run()
-    assert cluster.is_apart() and cluster.metaservers() == [(node, "meta0") for node in ("n0", "n1", "n2")]
+
+    assert cluster.metaserver_directories() == ["n0/meta0", "n1/meta0", "n2/meta0"]
+    assert cluster.is_spread()
 
 
-def test_metaserver_count_can_be_lowered_and_raised_again(make_world: Any) -> None:
-    cluster = started(make_world, spec(THREE[:1], count=5), nodes=5)
-    cluster.world.resource["spec"] = spec(THREE[:1], count=3)
+def set_metaserver_count(cluster: SimulatedCluster, count: int) -> None:
+    cluster.world.resource["spec"]["metaserver"] = {"count": count}
     cluster.run()
-    assert len(cluster.world.metaservers()) == 5, "it may be a typo"
+
+
+@pytest.fixture
+def lowered_from_five_to_three() -> SimulatedCluster:
+    cluster = start_cluster(cluster_spec(disks_on_first_node=1, metaserver={"count": 5}), nodes=5)
+    set_metaserver_count(cluster, 3)
+    return cluster
+
+
+def test_lower_metaserver_count_takes_effect_only_after_a_delay(lowered_from_five_to_three: SimulatedCluster) -> None:
+    cluster = lowered_from_five_to_three
+    assert len(cluster.world.metaservers()) == 5, "the new count may be a typo"
+
     cluster.world.later(minutes=5)
     cluster.run()
-    assert cluster.is_apart() and [node for node, _ in cluster.metaservers()] == ["n0", "n1", "n2"]
-    cluster.world.resource["spec"] = spec(THREE[:1], count=4)
+
+    assert [metaserver.node for metaserver in cluster.world.status().metaservers] == ["n0", "n1", "n2"]
+    assert cluster.is_spread()
+
+
+def test_new_metaserver_does_not_reuse_a_retired_directory(lowered_from_five_to_three: SimulatedCluster) -> None:
+    cluster = lowered_from_five_to_three
+    cluster.world.later(minutes=5)
     cluster.run()
-    assert cluster.metaservers()[3] == ("n3", "meta1")
+
+    set_metaserver_count(cluster, 4)
+
+    assert cluster.metaserver_directories()[-1] == "n3/meta1"
 
 
-def test_colocated_mds_pods_are_moved_one_at_a_time_without_looping(make_world: Any) -> None:
-    world = make_world({"storage": {"nodes": [{"name": "n0"}], "directories": THREE}}, nodes=1)
+# ---- MDS pods, which the operator moves by deleting them
+
+
+def deleted_pods(world: World) -> list[str]:
+    return [action.name for action in world.plan().actions if isinstance(action, Delete)]
+
+
+def recreate_pod(world: World, name: str, node: str) -> None:
+    """Let Kubernetes start a pod again on `node`, where it is ready at once."""
+    pod = next(pod for pod in world.pods if pod["metadata"]["name"] == name)
+    pod["spec"]["nodeName"] = node
+    pod["metadata"]["creationTimestamp"] = world.now.isoformat()
+    pod["status"]["conditions"][0]["lastTransitionTime"] = world.now.isoformat()
+
+
+def add_ready_node(world: World, name: str, *, tainted: bool = False) -> None:
+    taints = ({"key": "k", "effect": "NoSchedule"},) if tainted else ()
+    world.nodes.append(Node(name, {}, taints, ready_since=world.now - timedelta(seconds=1)))
+
+
+@pytest.fixture
+def one_node() -> World:
+    """Return a cluster whose three MDS pods have run on its only node for a minute. The pod demo-mds-0 leads."""
+    world = World({"storage": {"nodes": [{"name": "n0"}], "directories": directories(3)}}, nodes=1)
     world.settle()
-    pods = {pod["metadata"]["name"]: pod for pod in world.pods if pod["owner"] == "demo-mds"}
-
-    def deleted() -> list[str]:
-        return [action.name for action in world.plan().actions if isinstance(action, Delete)]
-
-    def placed(name: str, node: str) -> None:
-        pods[name]["spec"]["nodeName"] = node
-        pods[name]["metadata"]["creationTimestamp"] = world.now.isoformat()
-        pods[name]["status"]["conditions"][0]["lastTransitionTime"] = world.now.isoformat()
-
-    for name in pods:
-        placed(name, "n0")
+    for name in ("demo-mds-0", "demo-mds-1", "demo-mds-2"):
+        recreate_pod(world, name, "n0")
     world.later(minutes=1)
-    since = world.now - timedelta(seconds=1)
-    world.nodes.append(Node("tainted", {}, ({"key": "k", "effect": "NoSchedule"},), ready_since=since))
-    assert deleted() == []
-    world.nodes.extend(Node(name, {}, ready_since=since) for name in ("n1", "n2"))
-    assert deleted() == ["demo-mds-1"], "the first one leads"
-    placed("demo-mds-1", "n1")
-    assert deleted() == []
-    world.later(seconds=20)
-    assert deleted() == ["demo-mds-2"]
-    # The Kubernetes scheduler may put the recreated pod on the same node again.
-    placed("demo-mds-2", "n0")
-    world.later(minutes=30)
-    assert deleted() == []
-    world.later(minutes=31)
-    assert deleted() == ["demo-mds-2"]
-    placed("demo-mds-2", "n0")
+    return world
+
+
+@pytest.fixture
+def three_nodes(one_node: World) -> World:
+    """Return that cluster after two nodes have joined."""
+    add_ready_node(one_node, "n1")
+    add_ready_node(one_node, "n2")
+    return one_node
+
+
+@pytest.fixture
+def after_failed_move(three_nodes: World) -> World:
+    """Return that cluster after demo-mds-1 has moved, but Kubernetes has put demo-mds-2 on the first node again."""
+    recreate_pod(three_nodes, "demo-mds-1", "n1")
+    three_nodes.later(seconds=20)
+    recreate_pod(three_nodes, "demo-mds-2", "n0")
+    return three_nodes
+
+
+def test_mds_pod_is_not_moved_for_a_tainted_node(one_node: World) -> None:
+    add_ready_node(one_node, "tainted", tainted=True)
+    assert deleted_pods(one_node) == []
+
+
+def test_one_standby_mds_is_moved_when_nodes_join(three_nodes: World) -> None:
+    assert deleted_pods(three_nodes) == ["demo-mds-1"]
+
+
+def test_next_mds_is_moved_only_after_the_previous_one_has_been_ready_for_a_while(three_nodes: World) -> None:
+    recreate_pod(three_nodes, "demo-mds-1", "n1")
+    assert deleted_pods(three_nodes) == []
+    three_nodes.later(seconds=20)
+    assert deleted_pods(three_nodes) == ["demo-mds-2"]
+
+
+def test_failed_move_of_an_mds_is_retried_only_after_an_hour(after_failed_move: World) -> None:
+    after_failed_move.later(minutes=30)
+    assert deleted_pods(after_failed_move) == []
+    after_failed_move.later(minutes=31)
+    assert deleted_pods(after_failed_move) == ["demo-mds-2"]
+
+
+def test_failed_move_of_an_mds_is_retried_when_a_node_gets_its_first_chunkserver(after_failed_move: World) -> None:
+    world = after_failed_move
     world.later(minutes=1)
-    # A node gets its first chunkserver, as happens with `nodeSelector` when the node is uncordoned.
+    assert deleted_pods(world) == []
+
+    # With `nodeSelector`, the same happens when a node is uncordoned.
     world.resource["spec"]["storage"]["nodes"] = [{"name": "n0"}, {"name": "n2"}]
     world.step()
-    world.objects["StatefulSet", world.chunkservers()[-1]]["metadata"]["creationTimestamp"] = world.now.isoformat()
-    assert deleted() == ["demo-mds-2"]
+    new_chunkserver = world.objects["StatefulSet", world.chunkservers()[-1]]
+    new_chunkserver["metadata"]["creationTimestamp"] = world.now.isoformat()
+
+    assert deleted_pods(world) == ["demo-mds-2"]
