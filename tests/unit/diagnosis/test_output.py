@@ -46,5 +46,5 @@ def test_pure_modules_import_nothing_that_needs_linux() -> None:
     script = "import sys; from curve_storage.diagnosis import assemble, bundle, explain, impact, render"
     loaded = subprocess.check_output([sys.executable, "-c", f"{script}; print(*sys.modules)"], text=True).split()
     packages = {name.split(".")[1] for name in loaded if name.startswith("curve_storage.")}
-    assert packages == {"backup_series", "diagnosis", "errors", "health_codes", "pool_names", "telemetry", "units"}
+    assert packages == {"diagnosis", "errors", "model", "telemetry", "units"}
     assert [name for name in loaded if ".telemetry." in name] == ["curve_storage.telemetry.claims"]
