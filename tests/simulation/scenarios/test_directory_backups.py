@@ -32,8 +32,8 @@ from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import context, directory_reader, uploader
-from curve_storage.snapshotclone.store import directory_format, format
-from curve_storage.snapshotclone.store.directory_format import Extent
+from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
+from curve_storage.snapshotclone.store.directory_format import Extent, ItemEncoder
 from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.units import GiB
 from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
@@ -48,10 +48,10 @@ TARGET = TargetVolume(path=f"{FILESYSTEM}/restored")
 @pytest.fixture(autouse=True)
 def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a few small files need several pieces, packs, pages and checkpoints."""
-    monkeypatch.setattr(directory_format, "AVERAGE_PIECE_BYTES", 1)
-    monkeypatch.setattr(directory_format, "_METADATA_PIECE_BYTES", 100)
-    monkeypatch.setattr(directory_format, "_PAGE_WEIGHT", 12_000)
-    monkeypatch.setattr(directory_format, "ITEMS_PER_PAGE", 4)
+    monkeypatch.setattr(directory_packer, "AVERAGE_PIECE_BYTES", 1)
+    monkeypatch.setattr(directory_packer, "_METADATA_PIECE_BYTES", 100)
+    monkeypatch.setattr(directory_packer, "_PAGE_WEIGHT", 12_000)
+    monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
     monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
     monkeypatch.setattr(uploader, "PACK_BYTES", 40_000)
     monkeypatch.setattr(context, "SAVE_INTERVAL_SECONDS", 0.0)
@@ -301,7 +301,7 @@ async def test_forged_backup_creates_nothing_and_leaves_other_directories_alone(
         def add(data: bytes) -> format.Piece:
             return format.Piece(0, len(data), hashlib.sha256(data).digest(), (builder.add(format.compress(data)),), b"")
 
-        encode = directory_format._RelativeIndexes().encode
+        encode = ItemEncoder().encode
         encoded = [each if isinstance(each, TreeSlice) else msgspec.Raw(encode(each)) for each in items]
         contents = {format.Content.FILE_METADATA: msgspec.msgpack.encode(encoded), format.Content.FILE_DATA: b"evil"}
         for content, data in contents.items():

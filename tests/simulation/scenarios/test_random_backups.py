@@ -25,7 +25,7 @@ from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.snapshotclone.steps import backup_steps, uploader
 from curve_storage.snapshotclone.steps.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
-from curve_storage.snapshotclone.store import directory_format, format
+from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
 from curve_storage.snapshotclone.store.repository import checkpoint_name
 from curve_storage.units import BLOCK_SIZE, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
@@ -389,8 +389,8 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
     monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1)
     monkeypatch.setattr(backup_steps, "_MAX_SAMPLED_PACKS", 1000)
-    monkeypatch.setattr(directory_format, "AVERAGE_PIECE_BYTES", 1)
-    monkeypatch.setattr(directory_format, "ITEMS_PER_PAGE", 4)
+    monkeypatch.setattr(directory_packer, "AVERAGE_PIECE_BYTES", 1)
+    monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -412,12 +412,12 @@ def test_backup_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: p
 def test_backup_of_files_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
     actions = ["back_up", "save_machines", "write", "back_up", "roll_back_machines", "write", "back_up"]
     assert FilesRun(1, list(actions)).run()["restored exactly"] == 5
-    add_run = directory_format.Packer._add_run
+    add_run = directory_packer._DataStream.add
 
     def add_run_by_position(packer: Any, run: Any, _identity: bytes) -> Any:
         return add_run(packer, run, b"%d %d" % (run[0].item.ino, run[-1].end))
 
-    monkeypatch.setattr(directory_format.Packer, "_add_run", add_run_by_position)
+    monkeypatch.setattr(directory_packer._DataStream, "add", add_run_by_position)
     with pytest.raises(AssertionError, match="instead of"):
         FilesRun(1, list(actions)).run()
 

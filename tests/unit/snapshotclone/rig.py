@@ -18,7 +18,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.maintenance.collector import Collector
 from curve_storage.snapshotclone.state.tasks import ENDED, Task
-from curve_storage.snapshotclone.steps import backup_steps
+from curve_storage.snapshotclone.steps import backup_steps, volume_pages
 from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
@@ -80,6 +80,9 @@ class Table:
         self.states: dict[str, Any] = {}
         self.confirm_leadership = AsyncMock()
 
+    def close(self) -> None:
+        pass
+
     async def put(self, task: Task) -> None:
         self.tasks[task.id] = task
 
@@ -136,7 +139,7 @@ class Service:
         return run
 
     async def finish(self, run: TaskRun) -> BackupHeader:
-        await backup_steps.upload(backup_steps.add_volume_pages, run)
+        await backup_steps.upload(volume_pages.add_pages, run)
         await run.save(step=ENDED)
         return run.task.source
 

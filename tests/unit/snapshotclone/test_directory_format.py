@@ -14,14 +14,9 @@ from msgspec.structs import replace
 from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
-from curve_storage.snapshotclone.store.directory_format import (
-    BackupItem,
-    Extent,
-    ItemDecoder,
-    Packer,
-    PageBuilder,
-    TreeTotals,
-)
+from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, TreeTotals
+from curve_storage.snapshotclone.store.directory_packer import Packer
+from curve_storage.snapshotclone.store.directory_unpacker import PageBuilder
 from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePiece
 from curve_storage.units import KiB, MiB
 

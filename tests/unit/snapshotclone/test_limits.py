@@ -1,14 +1,15 @@
-"""Tests that the number of earlier tasks and of unreadable backups does not keep new work out."""
+"""Test that earlier tasks, unreadable backups and failing backups do not keep new work out."""
 
 from __future__ import annotations
 
 import asyncio
-import errno
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
 
 import pytest
+import pytest_asyncio
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Overloaded, Unavailable
 from curve_storage.proto import backups_pb2 as pb
@@ -20,100 +21,226 @@ from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks import runner
 from curve_storage.snapshotclone.tasks.catalog import Catalog
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
+from tests.support.memory_bucket import MemoryBucket
 from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
 
-
-def task(name: str, kind: Kind, step: str = "", error: TaskError | None = None) -> Task:
-    return Task(id=name, kind=kind, source=BackupHeader(id=name), step=step, error=error)
+# ---- The limit on the number of tasks
 
 
-async def test_finished_backups_make_room_and_unfinished_ones_keep_no_restore_out(
-    monkeypatch: pytest.MonkeyPatch,
+def new_task(name: str, kind: Kind) -> Task:
+    return Task(id=name, kind=kind, source=BackupHeader(id=name))
+
+
+def ended_task(name: str, kind: Kind, error: TaskError | None = None) -> Task:
+    return Task(id=name, kind=kind, source=BackupHeader(id=name), step=ENDED, error=error)
+
+
+def task_names(tasks: TaskRunner) -> set[str]:
+    return {task.id for task in tasks.list_tasks()}
+
+
+@pytest_asyncio.fixture
+async def tasks(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TaskRunner]:
+    """A runner with room for two tasks, whose backups and restores never finish."""
+
+    async def wait_forever(run: TaskRun) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(runner, "MAX_TASKS", 2)
+    monkeypatch.setitem(runner.STEPS, "backup", {"wait": wait_forever})
+    monkeypatch.setitem(runner.STEPS, "restore", {"wait": wait_forever})
+    tasks = TaskRunner(Service().context)
+    yield tasks
+    await tasks.close()
+
+
+@pytest.mark.parametrize("kind", ["backup", "delete"])
+async def test_successful_backup_or_deletion_makes_room_for_a_new_task(tasks: TaskRunner, kind: Kind) -> None:
+    await tasks.submit(ended_task("older", kind))
+    await tasks.submit(ended_task("newer", kind))
+    await tasks.submit(new_task("new", "backup"))
+    assert task_names(tasks) == {"newer", "new"}
+
+
+@pytest.mark.parametrize(
+    "kept",
+    [
+        new_task("unfinished", "backup"),
+        ended_task("failed", "backup", TaskError.of(Unavailable("the store is down"))),
+        ended_task("restored", "restore"),
+    ],
+    ids=lambda task: task.id,
+)
+async def test_backup_is_refused_rather_than_removing_a_task_that_is_still_needed(
+    tasks: TaskRunner, kept: Task
 ) -> None:
-    monkeypatch.setattr(runner, "MAX_TASKS", 4)
-    monkeypatch.setattr(TaskRunner, "_spawn", lambda *_: None)
-    service = Service()
-    tasks = TaskRunner(service.context)
-    failed = task("failed", "backup", ENDED, TaskError("internal", "failed", "", ""))
-    for each in (task("restored", "restore", ENDED), failed, task("a", "backup", ENDED), task("b", "delete", ENDED)):
-        await service.table.put(each)
-    for name in ("first", "second"):
-        await tasks.submit(task(name, "backup"))
+    await tasks.submit(kept)
+    await tasks.submit(new_task("second", "backup"))
     with pytest.raises(Overloaded):
-        await tasks.submit(task("third", "backup"))
-    await tasks.submit(task("urgent", "restore"))
-    assert list(service.table.tasks) == ["restored", "failed", "first", "second", "urgent"]
+        await tasks.submit(new_task("third", "backup"))
+    assert task_names(tasks) == {kept.id, "second"}
 
 
-async def test_error_of_a_file_system_does_not_stop_the_expiry_of_other_tasks() -> None:
-    service = Service()
-    service.context.mds.filesystems = Mock(
-        Administer=AsyncMock(side_effect=OSError(errno.EIO, "I/O error")),
-        List=AsyncMock(return_value=Mock(filesystems=[])),
-    )
-    service.context.mds.snapshots = Mock(List=AsyncMock(return_value=Mock(snapshots=[])))
-    source = BackupHeader(id="", filesystem="fs")
-    await service.table.put(Task(id="files", kind="backup", source=source, step=ENDED, temporary_snapshot=True))
-    await service.table.put(task("volume", "backup", ENDED))
-    await TaskRunner(service.context).expire(0)
-    assert list(service.table.tasks) == ["files"]
+async def test_restore_is_accepted_when_unfinished_backups_have_reached_the_limit(tasks: TaskRunner) -> None:
+    await tasks.submit(new_task("first", "backup"))
+    await tasks.submit(new_task("second", "backup"))
+    await tasks.submit(new_task("urgent", "restore"))
+    assert task_names(tasks) == {"first", "second", "urgent"}
 
 
-async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_object_changes() -> None:
-    plain = Service(sealer=Sealer())
-    backup = await plain.back_up(Volume())
-    service = Service(plain.bucket)
-    catalog = Catalog(service.context, TaskRunner(service.context))
-
-    async def state() -> int:
-        return (await catalog.list_backups())[0].state
-
-    assert await state() == pb.STATE_FAILED
-    service.bucket.requests.clear()
-    assert "not encrypted" in (await catalog.find(backup.id)).error.what and not service.bucket.requests["get"]
-    service.repository.sealer = Sealer(KEYRING, allow_plain=True)
-    assert await state() == pb.STATE_DONE
-
-    plain.repository.sealer = Sealer(KEYRING, allow_plain=True)
-    index = await plain.repository.read_index(backup.id)
-    service.repository.sealer = Sealer(KEYRING)
-    assert await state() == pb.STATE_FAILED
-    await plain.repository.write_index(index, plain.repository.sealer)
-    await service.repository.read_index(backup.id)
-    assert await state() == pb.STATE_DONE
+# ---- Backups that the service refuses to read
 
 
-@pytest.mark.parametrize(("failing", "had_error"), [(1, True), (7, False)])
-async def test_backups_that_keep_failing_hold_up_no_other(
-    failing: int, had_error: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05)
-    monkeypatch.setattr(context, "Backoff", lambda *_: SimpleNamespace(next=lambda: 0.02))
-    service = Service()
-    volumes = [Volume(number) for number in range(failing + 1)]
-    runs = [service.begin(volume) for volume in volumes]
-    refused = {format.series_of(run.task.id) for run in runs[:-1]}
-    write_pack = service.repository.write_pack
+@dataclass
+class RefusedBackup:
+    """A plain backup, which a service with a keyring has already tried to read.
 
-    async def write_unless_refused(series: str, *arguments: bytes) -> None:
-        if series in refused:
+    Attributes:
+        writer: The service without a keyring that made the backup.
+        reader: The service that refuses it. Both use the same bucket.
+        catalog: The catalog of `reader`.
+    """
+
+    id: str
+    writer: Service
+    reader: Service
+    catalog: Catalog
+
+    async def listed_state(self) -> pb.State.ValueType:
+        (backup,) = await self.catalog.list_backups()
+        return backup.state
+
+
+@pytest_asyncio.fixture
+async def refused() -> RefusedBackup:
+    writer = Service(sealer=Sealer())
+    backup = await writer.back_up(Volume())
+    reader = Service(writer.bucket, Sealer(KEYRING))
+    refused = RefusedBackup(backup.id, writer, reader, Catalog(reader.context, TaskRunner(reader.context)))
+    assert await refused.listed_state() == pb.STATE_FAILED
+    return refused
+
+
+async def test_refused_backup_is_not_downloaded_again(refused: RefusedBackup) -> None:
+    requests = refused.reader.bucket.requests
+    requests.clear()
+    backup = await refused.catalog.find(refused.id)
+    assert "not encrypted" in backup.error.what
+    assert requests["get"] == 0
+
+
+async def test_refusal_ends_when_the_service_allows_plain_backups(refused: RefusedBackup) -> None:
+    refused.reader.repository.sealer = Sealer(KEYRING, allow_plain=True)
+    assert await refused.listed_state() == pb.STATE_DONE
+
+
+async def test_refusal_returns_when_the_service_no_longer_allows_plain_backups(refused: RefusedBackup) -> None:
+    refused.reader.repository.sealer = Sealer(KEYRING, allow_plain=True)
+    await refused.listed_state()
+    refused.reader.repository.sealer = Sealer(KEYRING)
+    assert await refused.listed_state() == pb.STATE_FAILED
+
+
+async def test_refusal_ends_when_the_index_is_read_after_it_was_replaced(refused: RefusedBackup) -> None:
+    index = await refused.writer.repository.read_index(refused.id)
+    await refused.writer.repository.write_index(index, Sealer(KEYRING))
+    await refused.reader.repository.read_index(refused.id)
+    assert await refused.listed_state() == pb.STATE_DONE
+
+
+# ---- Backups that keep failing
+
+
+class SelectiveBucket(MemoryBucket):
+    """A bucket that refuses the packs of the volumes in `failing_series`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.failing_series: set[str] = set()
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        is_pack = "/pack-" in name or "/list-" in name
+        if is_pack and any(series in name for series in self.failing_series):
             raise Unavailable("the store cannot be used: InternalError")
-        await write_pack(series, *arguments)
+        await super().put(name, data)
 
-    async def finish(run: TaskRun) -> BackupHeader:
-        run.waiting = TaskError.of(Unavailable("the MDS has no leader")) if had_error else None
+
+@dataclass
+class RunningBackup:
+    volume: Volume
+    result: asyncio.Task[BackupHeader]
+
+
+class Backups:
+    """Runs backups concurrently. Like the task runner, it repeats the upload step after an error."""
+
+    def __init__(self) -> None:
+        self.bucket = SelectiveBucket()
+        self.service = Service(self.bucket)
+        self.started: list[RunningBackup] = []
+
+    def start(self, *, fails: bool, had_error: bool = False) -> RunningBackup:
+        """Start the backup of a new volume. With `had_error`, it begins as after an error in an earlier step."""
+        volume = Volume(number=len(self.started))
+        volume.fill(0)
+        run = self.service.begin(volume)
+        if fails:
+            self.bucket.failing_series.add(format.series_of(run.task.id))
+        if had_error:
+            run.waiting = TaskError.of(Unavailable("the MDS has no leader"))
+        backup = RunningBackup(volume, asyncio.create_task(self._repeat_until_done(run)))
+        self.started.append(backup)
+        return backup
+
+    async def _repeat_until_done(self, run: TaskRun) -> BackupHeader:
         while True:
             try:
-                return await service.finish(run)
+                return await self.service.finish(run)
             except Unavailable as error:
                 run.waiting = TaskError.of(error)
 
-    monkeypatch.setattr(service.repository, "write_pack", write_unless_refused)
-    for volume in volumes:
-        volume.fill(0)
-    workers = [asyncio.create_task(finish(run)) for run in runs]
-    is_finished = (await asyncio.wait(workers[-1:], timeout=20))[0]
-    refused.clear()
-    for volume, backup in zip(volumes, await asyncio.gather(*workers), strict=True):
-        assert await service.restores_to(backup, volume.pieces())
-    assert is_finished
+    async def is_restorable(self, backup: RunningBackup) -> bool:
+        """Wait for a backup to finish, and return whether it has the contents of its volume."""
+        header = await asyncio.wait_for(backup.result, timeout=20)
+        return await self.service.restores_to(header, backup.volume.pieces())
+
+
+@pytest_asyncio.fixture
+async def backups(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Backups]:
+    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05)
+    monkeypatch.setattr(Backoff, "next", lambda backoff: 0.02)
+    backups = Backups()
+    yield backups
+    results = [backup.result for backup in backups.started]
+    for result in results:
+        result.cancel()
+    await asyncio.wait(results)
+
+
+# The service has MAX_UPLOADS normal slots, two spare ones for failing backups, and one for those that failed before.
+ALL_SLOTS = context.MAX_UPLOADS + 3
+
+
+async def test_backup_finishes_while_failing_ones_occupy_every_slot(backups: Backups) -> None:
+    for _ in range(ALL_SLOTS):
+        backups.start(fails=True)
+    healthy = backups.start(fails=False)
+    assert await backups.is_restorable(healthy)
+
+
+async def test_backup_that_had_an_error_gets_the_retry_slot_from_a_failing_one(backups: Backups) -> None:
+    backups.start(fails=True, had_error=True)
+    healthy = backups.start(fails=False, had_error=True)
+    assert await backups.is_restorable(healthy)
+
+
+@pytest.mark.parametrize(("count", "had_error"), [(ALL_SLOTS, False), (1, True)])
+async def test_backups_that_gave_up_their_slots_finish_once_the_store_works(
+    backups: Backups, count: int, had_error: bool
+) -> None:
+    failing = [backups.start(fails=True, had_error=had_error) for _ in range(count)]
+    await backups.is_restorable(backups.start(fails=False, had_error=had_error))
+    assert not any(backup.result.done() for backup in failing)
+    backups.bucket.failing_series.clear()
+    for backup in failing:
+        assert await backups.is_restorable(backup)

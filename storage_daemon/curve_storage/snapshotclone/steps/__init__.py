@@ -1,6 +1,8 @@
 """The steps of each kind of task. Every step can be repeated after an interruption at any point.
 
-- `backup_steps`: upload, verify and delete a backup. `uploader` decides what must be uploaded.
+- `backup_steps`: upload and delete a backup. `volume_pages` divides a volume into pages and pieces, and `uploader`
+  decides which of them must be uploaded.
+- `verify_steps`: verify a backup.
 - `volume_steps`, `instant_restore`: create a volume from a backup or a snapshot.
 - `directory_steps`: back up and restore a quota directory, which `directory_reader` reads from the store.
 - `context`, `slots`: the connections, memory and bandwidth that all tasks share.

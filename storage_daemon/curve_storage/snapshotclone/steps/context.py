@@ -290,8 +290,19 @@ def data_bytes(chunk: ChunkChange) -> int:
     return chunk.bitmap.bit_count() * BLOCK_SIZE
 
 
+def written_start(bitmap: int) -> int:
+    """Return the offset in bytes of the first block in a bitmap of written blocks, which must not be empty."""
+    lowest_bit = bitmap & -bitmap
+    return (lowest_bit.bit_length() - 1) * BLOCK_SIZE
+
+
+def written_end(bitmap: int) -> int:
+    """Return the offset in bytes at which the last block in a bitmap of written blocks ends."""
+    return bitmap.bit_length() * BLOCK_SIZE
+
+
 async def read_chunk(reader: SnapshotReader, chunk: ChunkChange) -> bytes:
     """Return a chunk's content up to the end of its last written block."""
-    start = ((chunk.bitmap & -chunk.bitmap).bit_length() - 1) * BLOCK_SIZE
-    end = chunk.bitmap.bit_length() * BLOCK_SIZE
+    start = written_start(chunk.bitmap)
+    end = written_end(chunk.bitmap)
     return bytes(start) + await reader.read(chunk.index * CHUNK_SIZE + start, end - start)

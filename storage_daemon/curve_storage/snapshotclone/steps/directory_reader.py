@@ -17,7 +17,8 @@ from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeIte
 from curve_storage.snapshotclone.steps.context import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, PageBuilder, TreeTotals
+from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, TreeTotals
+from curve_storage.snapshotclone.store.directory_unpacker import PageBuilder
 from curve_storage.snapshotclone.store.format import Content, Index, Page, Piece
 
 _Span = tuple[int, bytes | Corruption]

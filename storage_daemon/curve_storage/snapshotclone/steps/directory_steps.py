@@ -41,7 +41,7 @@ from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_L
 from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.directory_format import Origin, Packer, Part
+from curve_storage.snapshotclone.store.directory_packer import Origin, Packer, Part
 from curve_storage.snapshotclone.store.format import BackupHeader, SourcePiece
 from curve_storage.telemetry import logs, metrics
 

@@ -19,7 +19,14 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.errors import Corruption, CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
 from curve_storage.snapshotclone.state.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, Kind, Task, TaskError
-from curve_storage.snapshotclone.steps import backup_steps, directory_steps, instant_restore, volume_steps
+from curve_storage.snapshotclone.steps import (
+    backup_steps,
+    directory_steps,
+    instant_restore,
+    verify_steps,
+    volume_pages,
+    volume_steps,
+)
 from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
 from curve_storage.telemetry import logs, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
@@ -30,11 +37,11 @@ Steps = Mapping[str, Callable[[TaskRun], Awaitable[None]]]
 STEPS: Mapping[Kind, Steps] = {
     "backup": {
         "snapshot": TaskRun.take_snapshot,
-        "upload": partial(backup_steps.upload, backup_steps.add_volume_pages),
+        "upload": partial(backup_steps.upload, volume_pages.add_pages),
         CLEAN_UP: partial(backup_steps.clean_up, TaskRun.delete_temporary_snapshot),
     },
     "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
-    "verify": {"verify": backup_steps.verify},
+    "verify": {"verify": verify_steps.verify},
     "restore": {
         "create": volume_steps.create,
         "fill": volume_steps.fill_from_backup,
@@ -58,7 +65,7 @@ DIRECTORY_STEPS: Mapping[Kind, Steps] = {
         CLEAN_UP: partial(backup_steps.clean_up, directory_steps.delete_temporary_snapshot),
     },
     "delete": {DELETE_SNAPSHOT: directory_steps.delete_temporary_snapshot, "delete": backup_steps.delete},
-    "verify": {"verify": backup_steps.verify, "check metadata": directory_steps.check_metadata},
+    "verify": {"verify": verify_steps.verify, "check metadata": directory_steps.check_metadata},
     "restore": {"fill": directory_steps.fill},
 }
 """The same for the tasks that concern a quota directory."""

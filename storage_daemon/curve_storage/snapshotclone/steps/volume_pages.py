@@ -1,0 +1,98 @@
+"""Divide the snapshot of a block volume into the pages and pieces of a backup, and read those pieces.
+
+Pages and pieces lie at fixed offsets. Each has an *identity*, which changes whenever its content may have changed, and
+is known without reading it. The uploader reads only what has another identity than in the previous backup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import secrets
+import struct
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.snapshotclone.steps.context import TaskRun, data_bytes, written_end, written_start
+from curve_storage.snapshotclone.steps.uploader import Uploader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content, SourcePage, SourcePiece
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+
+_BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
+_PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
+_PIECE_MASK = (1 << _BLOCKS_PER_PIECE) - 1
+_IDENTITY = struct.Struct("<QQQ")
+
+VolumePiece = SourcePiece[int]
+"""A piece of a volume. Its `origin` is the bitmap of its written blocks, which is never empty."""
+
+
+async def add_pages(run: TaskRun, uploader: Uploader) -> None:
+    """Pass the written parts of the task's volume snapshot to the uploader, which adds them to the backup."""
+    async with await run.open_snapshot() as reader:
+        chunks = [chunk async for chunk in reader.chunks() if chunk.bitmap]
+        sizes = [data_bytes(chunk) async for chunk in cooperatively(chunks)]
+        await run.save(done_bytes=0, total_bytes=sum(sizes))
+        # The chunks are in the order of their offsets, so those of a page are consecutive.
+        async for key, page_chunks in cooperatively(itertools.groupby(chunks, _page_key_of), 50):
+            await uploader.add(_describe_page(key, list(page_chunks)), partial(_read_pieces, reader))
+
+
+def _page_key_of(chunk: ChunkChange) -> int:
+    return chunk.index * CHUNK_SIZE // VOLUME_PAGE_BYTES
+
+
+def _describe_page(key: int, chunks: list[ChunkChange]) -> SourcePage[int]:
+    return SourcePage(
+        content=Content.VOLUME,
+        key=key,
+        identity=hashlib.sha256(b"".join(_identity_of(chunk) for chunk in chunks)).digest(),
+        progress_bytes=sum(data_bytes(chunk) for chunk in chunks),
+        list_pieces=partial(_list_pieces, chunks),
+    )
+
+
+def _identity_of(chunk: ChunkChange) -> bytes:
+    # Without a stamp, equal versions may differ in content. A random identity makes the backup read the chunk.
+    stamp = chunk.stamp or secrets.token_bytes(16)
+    return _IDENTITY.pack(chunk.index, chunk.chunk_id, chunk.version) + stamp
+
+
+def _list_pieces(chunks: list[ChunkChange]) -> list[VolumePiece]:
+    """Return the pieces of these chunks that have written blocks."""
+    pieces = []
+    for chunk in chunks:
+        chunk_identity = _identity_of(chunk)
+        for position in range(_PIECES_PER_CHUNK):
+            written_blocks = (chunk.bitmap >> (position * _BLOCKS_PER_PIECE)) & _PIECE_MASK
+            if written_blocks:
+                number = chunk.index * _PIECES_PER_CHUNK + position
+                identity = chunk_identity + bytes([position])
+                pieces.append(SourcePiece(number=number, size=PIECE_BYTES, identity=identity, origin=written_blocks))
+    return pieces
+
+
+async def _read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> list[bytes]:
+    """Return the content of each piece, with one read for each group of adjacent ones."""
+    contents = []
+    for group in _group_adjacent(pieces):
+        # The read leaves out the unwritten blocks at both ends, which are zeros. Offsets are relative to the group.
+        start = written_start(group[0].origin)
+        end = (len(group) - 1) * PIECE_BYTES + written_end(group[-1].origin)
+        data = bytes(start) + await reader.read(group[0].number * PIECE_BYTES + start, end - start)
+        for offset in range(0, end, PIECE_BYTES):
+            contents.append(data[offset : offset + PIECE_BYTES].ljust(PIECE_BYTES, b"\0"))
+    return contents
+
+
+def _group_adjacent(pieces: Sequence[VolumePiece]) -> Iterator[list[VolumePiece]]:
+    group: list[VolumePiece] = []
+    for piece in pieces:
+        if group and piece.number != group[-1].number + 1:
+            yield group
+            group = []
+        group.append(piece)
+    if group:
+        yield group
