@@ -7,7 +7,6 @@ names that pod's node, whatever the CSR itself claims.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -22,6 +21,8 @@ from curve_operator import names
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.kube.client import KubeClient
 from curve_operator.pki import authority as tls
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import HANG_AFTER_SECONDS, note_progress, repeat
 from curve_storage.errors import CurveError, PermissionDenied, Unavailable
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.telemetry import logs
@@ -148,22 +149,32 @@ async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:
 
 async def serve(kube: KubeClient, namespaces: Sequence[str]) -> None:
     """Process CSRs for the clusters in `namespaces`, or in all namespaces if it is empty, until cancelled."""
-    while True:
+    await repeat(
+        "node certificates",
+        lambda: _process_watched(kube, namespaces),
+        interval=0,
+        retry=Backoff(_RETRY_SECONDS, _RETRY_SECONDS),
+        hang_after=_WATCH_SECONDS + HANG_AFTER_SECONDS,
+        restart_helps=True,
+        log=log,
+        failure="failed to watch certificate signing requests; retrying",
+    )
+
+
+async def _process_watched(kube: KubeClient, namespaces: Sequence[str]) -> None:
+    """Process the CSRs that one watch request reports."""
+    async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
+        note_progress()
         try:
-            async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
-                try:
-                    await _process_if_ours(kube, request, namespaces)
-                # Every node can create a request, so a malformed one must not stop the operator.
-                except Exception as error:
-                    log.warning(
-                        "cannot process a node's certificate signing request yet; will retry",
-                        request=request["metadata"]["name"],
-                        reason=str(error),
-                        exc_info=not isinstance(error, CurveError),
-                    )
-        except CurveError as error:
-            log.warning("failed to watch certificate signing requests; retrying", reason=str(error))
-            await asyncio.sleep(_RETRY_SECONDS)
+            await _process_if_ours(kube, request, namespaces)
+        # Every node can create a request, so a malformed one must not keep the others waiting.
+        except Exception as error:
+            log.warning(
+                "cannot process a node's certificate signing request yet; will retry",
+                request=request["metadata"]["name"],
+                reason=str(error),
+                exc_info=not isinstance(error, CurveError),
+            )
 
 
 async def _process_if_ours(kube: KubeClient, request: Manifest, namespaces: Sequence[str]) -> None:

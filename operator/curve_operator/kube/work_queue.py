@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from curve_operator import names
 from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, RECONCILES
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, repeat
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.kube.work_queue")
@@ -20,7 +21,7 @@ DEBOUNCE_SECONDS = 0.2
 MAX_BACKOFF = 60.0
 """The longest delay after a failed reconcile, in seconds, before jitter."""
 STUCK_AFTER_SECONDS = 300.0
-"""Seconds without a finished reconcile after which a worker makes the operator unhealthy."""
+"""Seconds after which a reconcile that makes no progress fails the liveness probe."""
 
 REQUEUE_IDLE = 30.0
 """Seconds until the next reconcile if there was nothing to do."""
@@ -46,6 +47,27 @@ class ReconcileResult:
 ReconcileFunction = Callable[[str, str], Awaitable[ReconcileResult]]
 
 
+@dataclass
+class _Worker:
+    """The state of the loop that reconciles one resource.
+
+    Attributes:
+        has_events: Whether the resource has changed since its last reconcile began.
+        pause: Seconds until the next reconcile, unless `wake` is set before.
+    """
+
+    namespace: str
+    name: str
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    has_events: bool = False
+    pause: float = 0.0
+    backoff: Backoff = field(default_factory=lambda: Backoff(2.0, MAX_BACKOFF))
+
+    def discard_events(self) -> None:
+        self.has_events = False
+        self.wake.clear()
+
+
 class WorkQueue:
     """The worker tasks for all resources of one kind. Each reconciles when woken or when its requeue time is due."""
 
@@ -57,96 +79,71 @@ class WorkQueue:
         self._run = run
         self._clock = clock
         self._debounce = debounce
-        self._wakes: dict[tuple[str, str], asyncio.Event] = {}
-        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._finished: dict[tuple[str, str], float] = {}
+        self._workers: dict[tuple[str, str], _Worker] = {}
+        self._tasks = TaskSet()
         self._closed = False
 
     def wake(self, namespace: str, name: str) -> None:
         """Request a reconcile of the resource, starting its worker if necessary."""
-        key = (namespace, name)
         if self._closed:
             return
-        event = self._wakes.get(key)
-        if event is None:
-            event = self._wakes[key] = asyncio.Event()
-            self._finished[key] = self._clock.monotonic()
-            self._tasks[key] = asyncio.create_task(self._work(key, event), name=f"{self._kind} {namespace}/{name}")
+        worker = self._workers.get((namespace, name))
+        if worker is None:
+            worker = self._workers[namespace, name] = _Worker(namespace, name)
+            self._tasks.spawn(self._work(worker), name=f"{self._kind} {namespace}/{name}")
             self._counted.inc()
-        event.set()
+        worker.has_events = True
+        worker.wake.set()
 
     def wake_if_known(self, namespace: str, name: str) -> None:
         """Request a reconcile of the resource if it has a worker."""
-        if (namespace, name) in self._wakes:
+        if (namespace, name) in self._workers:
             self.wake(namespace, name)
-
-    def stuck(self) -> str | None:
-        """Return a message for the health endpoint if a resource's reconcile is hanging, otherwise None."""
-        now = self._clock.monotonic()
-        for (namespace, name), at in self._finished.items():
-            if now - at > STUCK_AFTER_SECONDS:
-                return f"no reconcile of {namespace}/{name} has finished for {now - at:.0f} s"
-        return None
 
     async def close(self) -> None:
         self._closed = True
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.cancel_and_wait()
 
-    async def _work(self, key: tuple[str, str], wake: asyncio.Event) -> None:
-        namespace, name = key
-        wait = 0.0
-        backoff = Backoff(2.0, MAX_BACKOFF)
-        while True:
-            woken = await _wait_for_wake(wait, wake) if wait else True
-            if woken:
-                await asyncio.sleep(self._debounce)
-                wake.clear()
-            started = self._clock.monotonic()
-            try:
-                outcome = await self._run(namespace, name)
-            except Exception as error:
-                ERRORS.inc()
-                wait = backoff.next()
-                known = isinstance(error, CurveError)
-                log.error(
-                    "reconcile failed; retrying with backoff",
-                    kind=self._kind,
-                    resource=f"{namespace}/{name}",
-                    error=str(error),
-                    exc_info=not known,
-                )
-                # Discard the events that arrived so far, so that they do not shorten the backoff. The API server may be
-                # overloaded.
-                wake.clear()
-                await asyncio.sleep(min(wait, 1.0))
-                continue
-            finally:
-                self._finished[key] = self._clock.monotonic()
-                RECONCILES.inc()
-                DURATION.observe(self._clock.monotonic() - started)
-            backoff.reset()
-            if outcome.gone:
-                if wake.is_set():
-                    # The resource may have been recreated during the reconcile.
-                    continue
-                self._remove_worker(key)
-                return
-            wait = outcome.requeue_after
-
-    def _remove_worker(self, key: tuple[str, str]) -> None:
-        for table in (self._wakes, self._tasks, self._finished):
-            table.pop(key, None)
+    async def _work(self, worker: _Worker) -> None:
+        await repeat(
+            f"{self._kind} reconcile",
+            lambda: self._reconcile(worker),
+            subject=f"{worker.namespace}/{worker.name}",
+            interval=lambda: worker.pause,
+            wake=worker.wake,
+            hang_after=STUCK_AFTER_SECONDS,
+            restart_helps=True,
+            log=log,
+            failure="reconcile failed; retrying with backoff",
+        )
+        del self._workers[worker.namespace, worker.name]
         self._counted.dec()
 
+    async def _reconcile(self, worker: _Worker) -> None:
+        """Reconcile the worker's resource once, and choose the pause. Raises StopRepeating if the resource is gone."""
+        if worker.has_events:
+            await asyncio.sleep(self._debounce)
+            worker.discard_events()
+        try:
+            outcome = await self._run_measured(worker)
+        except Exception:
+            ERRORS.inc()
+            worker.pause = worker.backoff.next()
+            # The API server may be overloaded. Earlier events must not shorten the backoff, and later ones must not
+            # shorten it to less than a second.
+            worker.discard_events()
+            await asyncio.sleep(min(worker.pause, 1.0))
+            raise
+        worker.backoff.reset()
+        worker.pause = outcome.requeue_after
+        # An event means that the resource may have been recreated during the reconcile.
+        if outcome.gone and not worker.has_events:
+            raise StopRepeating
 
-async def _wait_for_wake(seconds: float, wake: asyncio.Event) -> bool:
-    """Wait up to `seconds` for the event `wake`, clear it, and return whether it was set."""
-    try:
-        await asyncio.wait_for(wake.wait(), seconds)
-    except TimeoutError:
-        return False
-    wake.clear()
-    return True
+    async def _run_measured(self, worker: _Worker) -> ReconcileResult:
+        started = self._clock.monotonic()
+        try:
+            return await self._run(worker.namespace, worker.name)
+        finally:
+            RECONCILES.inc()
+            DURATION.observe(self._clock.monotonic() - started)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,7 +11,8 @@ from curve_operator.metrics import UNMANAGED_CLUSTERS
 from curve_operator.runtime.ownership import EVENT_REPEAT_SECONDS, operator_of
 from curve_operator.status.events import EventText
 from curve_operator.status.publisher import StatusPublisher
-from curve_storage.errors import CurveError, PermissionDenied
+from curve_storage.aio.repeat import StopRepeating, repeat
+from curve_storage.errors import PermissionDenied
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.runtime.namespaces")
@@ -77,25 +77,32 @@ async def monitor_namespaces(
             namespace=each,
         )
     last_warning: tuple[list[str], float] = ([], 0.0)
-    while True:
-        try:
-            if await accessible_namespaces(kube, namespaces) != tuple(watched):
-                log.info("the set of accessible namespaces has changed; restarting")
-                return
-            clusters = await kube.list_custom(names.KIND)
-            unmanaged = unmanaged_clusters(clusters, operator_id, watched)
-            UNMANAGED_CLUSTERS.set(len(unmanaged))
-            if unmanaged and (
-                unmanaged != last_warning[0] or abs(publisher.wall() - last_warning[1]) > EVENT_REPEAT_SECONDS
-            ):
-                text = (
-                    f"no operator manages cluster(s) {names.abbreviate(unmanaged)}: their daemons keep running, but "
-                    "certificates are not renewed. Add their namespaces to the Helm value operator.watchNamespaces"
-                )
-                log.warning(text)
-                if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
-                    await publisher.emit_event(lease, EventText("Warning", "UnmanagedClusters", text))
-                last_warning = (unmanaged, publisher.wall())
-        except CurveError as error:
-            log.warning("failed to check for clusters in unwatched namespaces", error=str(error))
-        await asyncio.sleep(POLL_INTERVAL)
+
+    async def check() -> None:
+        nonlocal last_warning
+        if await accessible_namespaces(kube, namespaces) != tuple(watched):
+            log.info("the set of accessible namespaces has changed; restarting")
+            raise StopRepeating
+        clusters = await kube.list_custom(names.KIND)
+        unmanaged = unmanaged_clusters(clusters, operator_id, watched)
+        UNMANAGED_CLUSTERS.set(len(unmanaged))
+        if unmanaged and (
+            unmanaged != last_warning[0] or abs(publisher.wall() - last_warning[1]) > EVENT_REPEAT_SECONDS
+        ):
+            text = (
+                f"no operator manages cluster(s) {names.abbreviate(unmanaged)}: their daemons keep running, but "
+                "certificates are not renewed. Add their namespaces to the Helm value operator.watchNamespaces"
+            )
+            log.warning(text)
+            if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
+                await publisher.emit_event(lease, EventText("Warning", "UnmanagedClusters", text))
+            last_warning = (unmanaged, publisher.wall())
+
+    await repeat(
+        "namespaces",
+        check,
+        interval=POLL_INTERVAL,
+        restart_helps=True,
+        log=log,
+        failure="failed to check for clusters in unwatched namespaces",
+    )

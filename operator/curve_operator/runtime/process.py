@@ -64,8 +64,7 @@ class OperatorProcess:
                 todo="Pass --image or set CURVE_IMAGE in the Deployment",
             )
         clock = SystemClock()
-        self._workers: dict[str, WorkQueue] = {}
-        endpoint = HttpEndpoint(*self.http, metrics.registry(), self._health, lambda: None)
+        endpoint = HttpEndpoint(*self.http, metrics.registry(), lambda: None, lambda: None)
         await endpoint.start()
         try:
             access = credentials.in_cluster_or_kubeconfig()
@@ -96,9 +95,6 @@ class OperatorProcess:
         finally:
             await endpoint.stop()
 
-    def _health(self) -> str | None:
-        return next((why for each in self._workers.values() if (why := each.stuck())), None)
-
     async def _lead(self, kube: KubeClient, lease: LeaderElector, clock: SystemClock, stop: asyncio.Event) -> int:
         """Run the watches and workers while this process holds the Lease."""
         operator_id = f"{self.lease_namespace}/{LEASE_NAME}"
@@ -111,7 +107,7 @@ class OperatorProcess:
             kinds.CLUSTER.kind: ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched),
             kinds.FILESYSTEM.kind: FilesystemReconciler(kube, self.image, self.identity, lease.is_leader),
         }
-        self._workers = workers = {
+        workers = {
             kind: WorkQueue(Ownership(publisher_for(kind), operator_id, each.reconcile).reconcile, clock, kind=kind)
             for kind, each in reconcilers.items()
         }
@@ -162,7 +158,6 @@ class OperatorProcess:
             await asyncio.gather(*tasks.values(), return_exceptions=True)
             for reconciler in reconcilers.values():
                 await reconciler.close()
-            self._workers = {}
 
 
 async def _wait_for_first(*tasks: asyncio.Task[object]) -> None:

@@ -26,6 +26,8 @@ HANG_AFTER_SECONDS = 600.0
 """The default limit for a round without progress. It is far above the timeout of any single request."""
 UNEXPECTED_FAILURE = "a background loop failed unexpectedly; it will be retried"
 """The log event for an exception that indicates a bug."""
+EVERY_ERROR = (Exception, asyncio.CancelledError)
+"""The `fatal` errors of a loop that must not survive any, such as the renewal of a leader's lease."""
 _EXPECTED_ERRORS = (CurveError, OSError)
 """The errors that an outage causes. OSError includes TimeoutError."""
 _LOG_REPEAT_SECONDS = 60.0
@@ -147,9 +149,10 @@ async def repeat(
     aligned: bool = False,
     pause_first: bool = False,
     wake: asyncio.Event | None = None,
+    may_wake: Callable[[], bool] | None = None,
     until: Callable[[], bool] | None = None,
     retry: Backoff | None = None,
-    fatal: tuple[type[Exception], ...] = (),
+    fatal: tuple[type[BaseException], ...] = (),
     hang_after: float = HANG_AFTER_SECONDS,
     restart_helps: bool = False,
 ) -> None:
@@ -168,6 +171,7 @@ async def repeat(
         aligned: Pause until the next multiple of the interval, so that loops share a wake-up of the process.
         pause_first: Pause before the first round too.
         wake: An event that ends the pause early. It is cleared before each round, so no request is lost.
+        may_wake: Whether `wake` may end the pause that is about to begin. By default it may.
         until: A condition that ends the loop. It is checked before and after each pause.
         retry: The pauses after exceptions of any kind, instead of the above. `wake` does not shorten them.
         fatal: The exceptions that must not be survived. They propagate to the caller.
@@ -189,16 +193,17 @@ async def repeat(
         return seconds
 
     async def pause_after(error: BaseException | None) -> None:
+        early_end = wake if may_wake is None or may_wake() else None
         if error is None:
             backoff.reset()
-            await _pause(usual_pause(), wake)
+            await _pause(usual_pause(), early_end)
         elif retry is not None:
             await asyncio.sleep(retry.next())
         elif not 0 < (seconds := usual_pause()) < math.inf:
             # The usual pause would make the loop spin, or leave the failed work undone until the next `wake`.
             await asyncio.sleep(backoff.next())
         elif isinstance(error, _EXPECTED_ERRORS):
-            await _pause(seconds, wake)
+            await _pause(seconds, early_end)
         else:
             await asyncio.sleep(max(seconds, backoff.next()))
 
@@ -248,10 +253,10 @@ def idle() -> Iterator[None]:
         current.progressed_at = current.now()
 
 
-def loop_reports() -> list[LoopReport]:
-    """Return the state of each loop that runs on the current event loop, if there is one."""
+def loop_reports(event_loop: asyncio.AbstractEventLoop | None = None) -> list[LoopReport]:
+    """Return the state of each loop that runs on `event_loop`, by default on the running one."""
     try:
-        event_loop = asyncio.get_running_loop()
+        event_loop = event_loop or asyncio.get_running_loop()
     except RuntimeError:
         return []
     return [loop.report() for loop in _running.get(event_loop, ())]

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import repeat
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.retry import RetryDecision, classify_error
 from curve_storage.client.routing import REFRESH_INTERVAL, Route
@@ -30,6 +31,7 @@ from curve_storage.errors import (
     StoreReadOnly,
     Unavailable,
 )
+from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Channel, ChannelPool, Outcome, Reply, ReplyCallback
 
 Buffer = bytes | bytearray | memoryview
@@ -53,6 +55,8 @@ ANY_LENGTH: Final = -1
 HeaderEncoder = Callable[[int, CurveError | None], bytes]
 """Encodes the header of one attempt, given the session's current generation and the previous attempt's error."""
 AttemptCallback = Callable[[Reply | None, BaseException | None], None]
+
+_log = logs.get("client")
 
 
 class AccessSession(Protocol):
@@ -445,11 +449,12 @@ class CopysetClient:
     # ---- Watchdog and route changes
 
     async def _watch_forever(self) -> None:
-        while True:
-            await asyncio.sleep(WATCH_INTERVAL)
-            if self._pending:
-                self._check_slow_requests()
-                self.on_watchdog()
+        await repeat("request watchdog", self._watch_requests, interval=WATCH_INTERVAL, pause_first=True, log=_log)
+
+    async def _watch_requests(self) -> None:
+        if self._pending:
+            self._check_slow_requests()
+            self.on_watchdog()
 
     def _check_slow_requests(self) -> None:
         """Redirect slow requests whose leader has changed. For the others, search for the leader and report stalls."""

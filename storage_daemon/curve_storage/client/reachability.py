@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.client.peer_health import PeerHealth
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
@@ -96,16 +97,19 @@ class ReachabilityReporter:
 
     async def _remind(self, copyset: CopysetView, probe: ProbeMembers) -> None:
         """Tell a copyset every minute which members this client can reach, until it reaches all or closes."""
+
+        async def remind_once() -> None:
+            pool = next(iter(self.pools), None)
+            if pool is None:
+                raise StopRepeating
+            reached = await probe(pool)
+            all_reachable = copyset.members.keys() <= set(reached)
+            await self._report(copyset, reached, pool)
+            if all_reachable:
+                raise StopRepeating
+
         try:
-            all_reachable = False
-            while not all_reachable:
-                await asyncio.sleep(REMINDER_INTERVAL)
-                pool = next(iter(self.pools), None)
-                if pool is None:
-                    break
-                reached = await probe(pool)
-                all_reachable = copyset.members.keys() <= set(reached)
-                await self._report(copyset, reached, pool)
+            await repeat("reachability", remind_once, interval=REMINDER_INTERVAL, pause_first=True, log=_log)
         finally:
             del self._reminders[copyset.group]
 

@@ -9,14 +9,18 @@ import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.model import KeyValue
 from curve_storage.coordination.watch import replay
 from curve_storage.errors import CurveError
+from curve_storage.telemetry import logs
 
 POLL_SECONDS = 2.5
 """Seconds to wait for another task to list the election's candidates before reading them from etcd directly."""
 _RETRY_DELAY_SECONDS = 0.5
+
+log = logs.get("election")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +61,14 @@ class CandidateReader:
 
     async def follow(self) -> None:
         """Watch the election's keys in etcd and read the candidates again after every change, until cancelled."""
-        while True:
-            with suppress(CurveError):
-                start = (await self.read()).revision + 1
+        await repeat("election watch", self._watch, interval=_RETRY_DELAY_SECONDS, log=log)
+
+    async def _watch(self) -> None:
+        # `next` falls back to polling, and its callers report an outage of etcd.
+        with suppress(CurveError):
+            start = (await self.read()).revision + 1
+            with idle():
                 async with aclosing(replay(self._client, self._prefix, start, timeout=None)) as changes:
                     async for change in changes:
                         if change.revision > self._revision:
                             await self.read()
-            await asyncio.sleep(_RETRY_DELAY_SECONDS)

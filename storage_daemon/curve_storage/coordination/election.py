@@ -21,6 +21,7 @@ from contextlib import suppress
 
 import msgspec
 
+from curve_storage.aio.repeat import EVERY_ERROR, StopRepeating, repeat
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.coordination.candidates import CandidateListing, CandidateReader
 from curve_storage.coordination.etcd import EtcdClient
@@ -242,15 +243,17 @@ class EtcdElection:
         interval = lease.ttl / 3
         attempt = min_timeout
         renewed = 0
-        while True:
+
+        def choose_pause() -> float:
             now = clock.monotonic()
-            await asyncio.sleep(
-                min(seconds_to_next_tick(interval, now), max(self._deadline - attempt - now, min_timeout / 10))
-            )
+            return min(seconds_to_next_tick(interval, now), max(self._deadline - attempt - now, min_timeout / 10))
+
+        async def renew_once() -> None:
+            nonlocal interval, attempt, renewed
             sent = clock.monotonic()
             if self._should_give_up(lease):
                 self.abandon("the lease could not be renewed in time")
-                return
+                raise StopRepeating
             try:
                 ttl = await self._client.renew(lease.id, deadline=attempt, attempt=attempt)
             except CurveError as error:
@@ -259,16 +262,27 @@ class EtcdElection:
                 # short timeouts never succeed if all members are slow.
                 interval = min(0.1, lease.ttl / 10)
                 attempt = min(max_timeout, 2 * attempt)
-                continue
+                return
             if ttl <= 0:
                 self.abandon("the lease has expired")
-                return
+                raise StopRepeating
             interval = lease.ttl / 3
             attempt = min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
             renewed += 1
             resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
             if (resumed or not renewed % 2) and (self._checking is None or self._checking.done()):
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
+
+        # The lease would expire during a backoff, so an unexpected error ends this task and with it the leadership.
+        await repeat(
+            "election lease",
+            renew_once,
+            interval=choose_pause,
+            pause_first=True,
+            fatal=EVERY_ERROR,
+            restart_helps=True,
+            log=log,
+        )
 
     def _on_renewal_task_done(self, task: asyncio.Task[None]) -> None:
         """Give up leadership if the task that renews the etcd lease has crashed, so that callers do not hang."""

@@ -19,6 +19,7 @@ from grpc import aio
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.pacing import batches
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.coordination.keepalive import KeepAliveStream
 from curve_storage.coordination.model import Compare, EtcdLease, KeyValue, TxnResult
@@ -333,6 +334,8 @@ class EtcdClient:
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         failures = 0
         while True:
+            # A background loop that makes many requests, or waits for an unreachable etcd, does not hang.
+            note_progress()
             position = self._current
             stubs = self.member(position)
             timeout = max(0.05, min(attempt_timeout, end - loop.time()))

@@ -11,6 +11,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
 from curve_storage.dashboard.history import History
 from curve_storage.diagnosis.causes import fold
@@ -79,10 +80,14 @@ class Monitor:
         return self._protection
 
     async def run(self) -> None:
-        while True:
-            started = time.monotonic()
-            cpu_before = time.process_time()
-            await self.refresh()
+        """Collect the cluster's state until cancelled, and less often while nobody is watching."""
+        await repeat("cluster state", self._refresh_and_rest, interval=0, restart_helps=True, log=_log)
+
+    async def _refresh_and_rest(self) -> None:
+        started = time.monotonic()
+        cpu_before = time.process_time()
+        await self.refresh()
+        with idle():
             # A large cluster is read less often, so that at least half of the time remains for requests.
             await asyncio.sleep(max(started + INTERVAL_SECONDS - time.monotonic(), time.process_time() - cpu_before))
             if not self._is_watched():

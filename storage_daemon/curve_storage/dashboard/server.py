@@ -36,6 +36,7 @@ from curve_storage.diagnosis import bundle
 from curve_storage.errors import CurveError
 from curve_storage.system.http_options import SERVER_OPTIONS
 from curve_storage.system.listener import Listener, serve_protocol
+from curve_storage.telemetry.loops import check_liveness
 
 MONITOR = web.AppKey("monitor", Monitor)
 _LISTENERS = web.AppKey("listeners", list[Listener])
@@ -106,7 +107,8 @@ async def serving(app: web.Application, host: str, port: int) -> AsyncIterator[i
 
 
 async def _report_health(_request: web.Request) -> web.Response:
-    return web.Response(text="ok\n")
+    liveness = check_liveness()
+    return web.Response(status=200 if liveness.is_alive else 503, text=liveness.text)
 
 
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.clock import Clock
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.startup.config import TlsFiles
@@ -16,7 +17,11 @@ class WireTransport:
         self._pool = ChannelPool(token=ClusterToken(keyring, clock), client=f"mds {name}", tls=tls)
 
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
-        return bytes((await self._pool.channel(address).call(type, meta, timeout=timeout)).payload)
+        try:
+            return bytes((await self._pool.channel(address).call(type, meta, timeout=timeout)).payload)
+        finally:
+            # A background loop that waits for many unreachable chunkservers in turn is slow, but does not hang.
+            note_progress()
 
     async def close(self) -> None:
         await self._pool.close()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 
+from curve_storage.aio.repeat import EVERY_ERROR, idle, repeat
 from curve_storage.clock import Clock
 from curve_storage.coordination import snapshot
 from curve_storage.coordination.election import Candidate, EtcdElection
@@ -217,34 +218,47 @@ class MdsDaemon:
 
     async def _lead(self) -> None:
         """Campaign for leadership, serve for one term, and repeat until the process stops."""
-        while not self._stopping.is_set():
-            # Load before campaigning, so that a standby that is already current wins instead.
-            self._is_loading = True
-            await self._standby.refresh()
-            self._is_loading = False
-            try:
-                await self._take_over()
-            except CurveError as error:
-                # Only a later term clears this error, so an outage of etcd would leave a standby unready forever.
-                is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded, NotLeader))
-                self._load_error = "" if is_transient else f"cannot lead: {error}"
-                log.error(
-                    "elected as leader but failed to load the metadata; resigning and retrying",
-                    error=str(error),
-                    code=error.code,
-                )
-                await self._election.resign()
-                await asyncio.sleep(RETRY_PAUSE)
-                continue
-            await self._serve_term()
+        # An error that escapes from a term may leave this MDS elected but not serving. Only an exit surely ends that.
+        await repeat(
+            "leadership",
+            self._lead_once,
+            interval=0,
+            until=self._stopping.is_set,
+            fatal=EVERY_ERROR,
+            restart_helps=True,
+            log=log,
+        )
+
+    async def _lead_once(self) -> None:
+        # Load before campaigning, so that a standby that is already current wins instead.
+        self._is_loading = True
+        await self._standby.refresh()
+        self._is_loading = False
+        try:
+            await self._take_over()
+        except CurveError as error:
+            # Only a later term clears this error, so an outage of etcd would leave a standby unready forever.
+            is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded, NotLeader))
+            self._load_error = "" if is_transient else f"cannot lead: {error}"
+            log.error(
+                "elected as leader but failed to load the metadata; resigning and retrying",
+                error=str(error),
+                code=error.code,
+            )
             await self._election.resign()
+            await asyncio.sleep(RETRY_PAUSE)
+            return
+        with idle():
+            await self._serve_term()
+        await self._election.resign()
 
     async def _take_over(self) -> None:
         """Wait as a standby until this MDS is elected, and start its term."""
         guarded = FencedStore(self._etcd, self._election)
         following = asyncio.create_task(self._standby.follow())
         try:
-            await self._election.campaign()
+            with idle():
+                await self._election.campaign()
             started = self._clock.monotonic()
             tables = await self._standby.take(guarded.commit)
         finally:
@@ -331,7 +345,9 @@ class MdsDaemon:
         logged_at = -ERROR_LOG_INTERVAL
         leader: Candidate | None = None
         fetch_candidates = self._election.candidates
-        while True:
+
+        async def update() -> None:
+            nonlocal logged_at, leader, fetch_candidates
             try:
                 self._candidates = await fetch_candidates()
             except CurveError as error:
@@ -343,7 +359,7 @@ class MdsDaemon:
                     logged_at = now
                     log.error(self._etcd_error, hint="Start etcd or correct etcd.endpoints; this MDS keeps retrying")
                 await asyncio.sleep(ETCD_RETRY_INTERVAL)
-                continue
+                return
             if self._etcd_error:
                 log.info("etcd is reachable", endpoints=self._etcd.endpoints)
             self._etcd_error = ""
@@ -353,3 +369,5 @@ class MdsDaemon:
                 log.info("leader changed", leader=first.name if first else "", known=first is not None)
                 leader = self._known_leader = first
             fetch_candidates = self._election.next_candidates
+
+        await repeat("election candidates", update, interval=0, restart_helps=True, log=log)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from curve_storage.aio.repeat import StopRepeating, idle, repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
@@ -288,32 +289,39 @@ class LeaderTerm:
         """
         with suppress(CurveError):
             await self.version_guard.wait_confirmed(math.inf)
-        pause = seconds_to_next_tick(interval, self.context.clock.monotonic())
         cooldown = 0.0
-        while not self._closed and (self.context.state.refusal is not None) == refused:
-            if wake is not None and cooldown <= interval:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(wake.wait(), pause)
-                wake.clear()
-            else:
-                await asyncio.sleep(pause)
+
+        async def run_once() -> None:
+            nonlocal cooldown
             if self._wait_for_leadership is not None:
-                await self._wait_for_leadership()
+                with idle():
+                    await self._wait_for_leadership()
             began = self.context.clock.monotonic()
             try:
                 await work()
             except NotLeader:
-                return
-            except CurveError as error:
-                log.warning("a background task failed; it will be retried", work=name, error=str(error))
-            except Exception:
-                # A bug in one run must not stop scheduling or garbage collection permanently.
-                log.exception("a background task failed; it will be retried", work=name)
-            # A run can take long in a very large cluster, and requests wait meanwhile. Pause in proportion to its
-            # duration.
-            now = self.context.clock.monotonic()
-            cooldown = BACKGROUND_PAUSE_FACTOR * (now - began)
-            pause = max(seconds_to_next_tick(interval, now), cooldown)
+                # Another MDS may lead by now, so this term must do no more work.
+                raise StopRepeating from None
+            finally:
+                # A run can take long in a very large cluster, and requests wait meanwhile. Pause in proportion to its
+                # duration.
+                cooldown = BACKGROUND_PAUSE_FACTOR * (self.context.clock.monotonic() - began)
+
+        def choose_pause() -> float:
+            return max(seconds_to_next_tick(interval, self.context.clock.monotonic()), cooldown)
+
+        await repeat(
+            name,
+            run_once,
+            interval=choose_pause,
+            pause_first=True,
+            wake=wake,
+            may_wake=lambda: cooldown <= interval,
+            until=lambda: self._closed or (self.context.state.refusal is not None) != refused,
+            restart_helps=True,
+            log=log,
+            failure="a background task failed; it will be retried",
+        )
 
     async def _schedule(self) -> None:
         await self.scheduler_loop.run()

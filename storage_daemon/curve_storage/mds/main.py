@@ -12,6 +12,7 @@ from pathlib import Path
 
 import uvloop
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.mds.config import MdsConfig
@@ -67,25 +68,26 @@ async def _serve(config: MdsConfig, path: Path) -> None:
 
 async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:
     """Reload the configuration periodically and apply `etcd.endpoints`, the only key that needs no restart."""
-    last_error = ""
     applied = b""
-    while True:
-        await asyncio.sleep(REREAD_INTERVAL)
+
+    async def reload() -> None:
+        nonlocal applied
         content = b""
         # If the file is unreadable, `load` reports why.
         with suppress(OSError):
             content = await asyncio.to_thread(path.read_bytes)
-        if content and content == applied:
-            continue
-        try:
+        if not content or content != applied:
             daemon.set_etcd_endpoints((await asyncio.to_thread(load, MdsConfig, path)).etcd.endpoints)
             applied = content
-        except CurveError as error:
-            if str(error) != last_error:
-                last_error = str(error)
-                logs.get("mds").warning(
-                    "failed to reload the configuration; keeping the current etcd endpoints", error=last_error
-                )
+
+    await repeat(
+        "configuration",
+        reload,
+        interval=REREAD_INTERVAL,
+        pause_first=True,
+        log=logs.get("mds"),
+        failure="failed to reload the configuration; keeping the current etcd endpoints",
+    )
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.crypto import keyring
 from curve_storage.crypto.encryption import KeyWrapper, WrappedKey
 from curve_storage.crypto.keyring import Keyring
@@ -71,9 +72,7 @@ class MasterKeys:
 
     async def follow(self, path: Path) -> None:
         """Reload the keyring periodically until cancelled."""
-        while True:
-            await asyncio.sleep(RELOAD_SECONDS)
-            await self.reload(path)
+        await repeat("keyring", lambda: self.reload(path), interval=RELOAD_SECONDS, pause_first=True, log=log)
 
     def create_data_key(self, tables: Tables, rng: random.Random, size: int, where: str) -> WrappedKey:
         """Return a new data key of `size` bytes for the object `where`. Raises as `wrap`."""

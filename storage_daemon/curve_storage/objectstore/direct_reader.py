@@ -10,6 +10,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
@@ -251,17 +252,23 @@ class DirectReader:
 
     async def _sweep(self) -> None:
         """Drop expired tickets and close idle connections, until none are left."""
-        while self._tickets or self._connections:
-            await asyncio.sleep(_IDLE_SECONDS)
-            for name in [name for name in self._tickets if self.needs_tickets(name)]:
-                del self._tickets[name]
-            for address, connection in list(self._connections.items()):
-                if connection.was_used:
-                    connection.was_used = False
-                elif self._connections.get(address) is connection:
-                    del self._connections[address]
-                    await self._channels.drop(address)
+        await repeat(
+            "read tickets", self._sweep_once, interval=_IDLE_SECONDS, pause_first=True, until=self._is_unused, log=_log
+        )
         self._is_sweeping = False
+
+    def _is_unused(self) -> bool:
+        return not (self._tickets or self._connections)
+
+    async def _sweep_once(self) -> None:
+        for name in [name for name in self._tickets if self.needs_tickets(name)]:
+            del self._tickets[name]
+        for address, connection in list(self._connections.items()):
+            if connection.was_used:
+                connection.was_used = False
+            elif self._connections.get(address) is connection:
+                del self._connections[address]
+                await self._channels.drop(address)
 
     async def close(self) -> None:
         await self._tasks.cancel_and_wait()

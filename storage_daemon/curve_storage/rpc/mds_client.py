@@ -21,6 +21,7 @@ from typing import Any, cast
 from grpc import ChannelCredentials, aio
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import (
     ConfigError,
@@ -53,6 +54,8 @@ _PROBE_INTERVAL_SECONDS = 5.0
 _MAX_PROBE_INTERVAL_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 2.0
 _RELAY = "/curve.mds.v1.Relay/Call"
+
+log = logs.get("rpc")
 
 
 class MdsClient:
@@ -176,14 +179,23 @@ class _FailoverChannel:
             self._probes[address] = asyncio.get_running_loop().create_task(self._probe(address))
 
     async def _probe(self, address: str) -> None:
+        async def probe_once() -> None:
+            # Any reply, even an error, shows that the address is reachable.
+            with contextlib.suppress(CurveError):
+                await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _PROBE_TIMEOUT_SECONDS, "")
+
         # An overloaded leader looks unreachable too, and the probes of all clients must not keep it overloaded.
         backoff = Backoff(_PROBE_INTERVAL_SECONDS, _MAX_PROBE_INTERVAL_SECONDS)
         try:
-            while address in self.unreached and not self._closed:
-                await asyncio.sleep(backoff.next())
-                # Any reply, even an error, shows that the address is reachable.
-                with contextlib.suppress(CurveError):
-                    await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _PROBE_TIMEOUT_SECONDS, "")
+            await repeat(
+                "MDS probe",
+                probe_once,
+                subject=address,
+                interval=backoff.next,
+                pause_first=True,
+                until=lambda: self._closed or address not in self.unreached,
+                log=log,
+            )
         finally:
             del self._probes[address]
 
@@ -220,6 +232,8 @@ class _Method:
         self._deserializer = deserializer
 
     async def __call__(self, request: Any, *, timeout: float | None = None, wait_for_ready: bool = True) -> Any:
+        # A background loop that makes many requests, or waits for an unreachable MDS, does not hang.
+        note_progress()
         try:
             return await self._call_leader(
                 request, self._group.deadline if timeout is None else timeout, wait_for_ready

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+from curve_storage.aio.repeat import EVERY_ERROR, StopRepeating, idle, repeat
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -132,61 +133,70 @@ class SnapshotCloneDaemon:
         return self._replications
 
     async def _lead(self) -> None:
-        while True:
+        # An error that escapes from a term may leave its tasks running beside the next one's. Only an exit ends them.
+        await repeat("leadership", self._lead_once, interval=0, fatal=EVERY_ERROR, restart_helps=True, log=log)
+
+    async def _lead_once(self) -> None:
+        """Wait until this instance is elected, and run the tasks and the maintenance until it loses the election."""
+        with idle():
             await self._election.campaign()
-            table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
-            context = TermContext(self._config, self._cluster, table, self._repository, self._election.term)
-            schedule = MetadataSchedule(context, self._metadata_store) if self._metadata_store else None
-            manager = Manager(context, schedule)
-            background = TaskSet()
-            exported: list[ScrapeCollector] = []
-            try:
-                if self._repository is not None:
-                    self._repository.expire_listing()
-                await manager.runner.resume()
-                replications = ReplicationManager(context, self._replication_store)
-                self._manager = manager
-                self._replications = replications
-                background.spawn(replications.run())
-                exported += [manager.runner, ReplicationMetrics(replications.summarize)]
-                background.spawn(self._expire_tasks(manager))
-                background.spawn(Supervisor(context, manager.runner).run())
-                if self._repository is not None:
-                    exported.append(backup_metrics := BackupMetrics(manager.catalog, context))
-                    background.spawn(backup_metrics.run())
-                    background.spawn(Collector(context).run())
-                    background.spawn(self._resume_restores(manager))
-                if schedule is not None:
-                    exported.append(schedule)
-                    background.spawn(schedule.run())
-                for collector in exported:
-                    metrics.registry().register(collector)
+        table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
+        context = TermContext(self._config, self._cluster, table, self._repository, self._election.term)
+        schedule = MetadataSchedule(context, self._metadata_store) if self._metadata_store else None
+        manager = Manager(context, schedule)
+        background = TaskSet()
+        exported: list[ScrapeCollector] = []
+        try:
+            if self._repository is not None:
+                self._repository.expire_listing()
+            await manager.runner.resume()
+            replications = ReplicationManager(context, self._replication_store)
+            self._manager = manager
+            self._replications = replications
+            background.spawn(replications.run())
+            exported += [manager.runner, ReplicationMetrics(replications.summarize)]
+            background.spawn(self._expire_tasks(manager))
+            background.spawn(Supervisor(context, manager.runner).run())
+            if self._repository is not None:
+                exported.append(backup_metrics := BackupMetrics(manager.catalog, context))
+                background.spawn(backup_metrics.run())
+                background.spawn(Collector(context).run())
+                background.spawn(self._resume_restores(manager))
+            if schedule is not None:
+                exported.append(schedule)
+                background.spawn(schedule.run())
+            for collector in exported:
+                metrics.registry().register(collector)
+            with idle():
                 await self._election.wait_lost()
-            except CurveError as error:
-                log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))
-                await asyncio.sleep(_RETRY_SECONDS)
-            finally:
-                self._manager = None
-                for collector in exported:
-                    metrics.registry().unregister(collector)
-                await manager.runner.close()
-                await background.cancel_and_wait()
+        except CurveError as error:
+            log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))
+            await asyncio.sleep(_RETRY_SECONDS)
+        finally:
+            self._manager = None
+            for collector in exported:
+                metrics.registry().unregister(collector)
+            await manager.runner.close()
+            await background.cancel_and_wait()
 
     async def _expire_tasks(self, manager: Manager) -> None:
-        while True:
-            await asyncio.sleep(self._config.task_retention / 10)
-            try:
-                await manager.runner.expire(self._config.task_retention)
-            except CurveError as error:
-                log.warning("failed to remove old tasks; will retry", error=str(error))
+        await repeat(
+            "task expiry",
+            lambda: manager.runner.expire(self._config.task_retention),
+            interval=lambda: self._config.task_retention / 10,
+            pause_first=True,
+            log=log,
+            failure="failed to remove old tasks; will retry",
+        )
 
     async def _resume_restores(self, manager: Manager) -> None:
-        while True:
-            try:
-                await manager.resume_restores()
-            except CurveError as error:
-                log.warning("failed to look for unfinished instant restores; will retry", error=str(error))
-            await asyncio.sleep(_RESUME_SECONDS)
+        await repeat(
+            "instant restores",
+            manager.resume_restores,
+            interval=_RESUME_SECONDS,
+            log=log,
+            failure="failed to look for unfinished instant restores; will retry",
+        )
 
     async def _probe_store(self) -> None:
         """Check that the store answers, and now and then that it keeps what is written to it.
@@ -195,7 +205,11 @@ class SnapshotCloneDaemon:
         """
         checks_left = 0
         _store_writable.set(1)
-        while (repository := self._repository) is not None:
+
+        async def probe_once() -> None:
+            nonlocal checks_left
+            if (repository := self._repository) is None:
+                raise StopRepeating
             try:
                 if checks_left:
                     await within(_PROBE_SECONDS, repository.check_listing(), repository.where)
@@ -206,9 +220,16 @@ class SnapshotCloneDaemon:
                 else:
                     checks_left = _CHECKS_PER_WRITE
                     _store_writable.set(1)
-                self._store_error = None
-            except CurveError as error:
-                self._store_error = str(error)
+            except Exception as error:
+                self._store_error = str(error) or type(error).__name__
                 checks_left = 0
-                log.warning("cannot use the backup target; will retry", error=str(error))
-            await asyncio.sleep(_PROBE_SECONDS)
+                raise
+            self._store_error = None
+
+        await repeat(
+            "backup target probe",
+            probe_once,
+            interval=_PROBE_SECONDS,
+            log=log,
+            failure="cannot use the backup target; will retry",
+        )

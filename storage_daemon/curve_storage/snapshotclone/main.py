@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.clock import SystemClock
-from curve_storage.errors import CurveError
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
 from curve_storage.startup.config import load
@@ -22,6 +22,19 @@ def main() -> None:
     run_daemon("curve-snapshotclone", "Back up and restore Curve volumes and shared files.", _serve)
 
 
+async def _reload_configuration(daemon: SnapshotCloneDaemon, path: Path) -> None:
+    async def reload() -> None:
+        daemon.reload(load(SnapshotCloneConfig, path))
+
+    await repeat(
+        "configuration",
+        reload,
+        interval=_RELOAD_SECONDS,
+        log=logs.get("snapshotclone"),
+        failure="failed to reload the configuration; keeping it",
+    )
+
+
 async def _serve(path: Path, stop: asyncio.Event) -> None:
     config = load(SnapshotCloneConfig, path)
     logs.configure(config.log_level, component="snapshotclone", node=config.name)
@@ -31,12 +44,11 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
     running = asyncio.create_task(daemon.run())
     stopping = asyncio.create_task(stop.wait())
     stopping.add_done_callback(lambda _: running.cancel())
-    while not running.done():
-        try:
-            daemon.reload(load(SnapshotCloneConfig, path))
-        except CurveError as error:
-            logs.get("snapshotclone").warning("failed to reload the configuration; keeping it", error=str(error))
-        await asyncio.wait([running], timeout=_RELOAD_SECONDS)
+    reloading = asyncio.create_task(_reload_configuration(daemon, path))
+    try:
+        await asyncio.wait([running])
+    finally:
+        reloading.cancel()
     if not running.cancelled():
         running.result()
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 
 from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.repeat import repeat
 from curve_storage.errors import CurveError
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks.catalog import Catalog
-from curve_storage.telemetry import claims, scraped
+from curve_storage.telemetry import claims, logs, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
 _POLL_SECONDS = 5.0
@@ -23,6 +23,8 @@ _COUNT = scraped.gauge("curve_backups", "Complete backups of a volume or quota d
 _NEWEST = scraped.gauge(
     "curve_backup_last_success_timestamp_seconds", "When the snapshot of the newest complete backup was taken", _SOURCE
 )
+
+log = logs.get("snapshotclone")
 
 
 class BackupMetrics(ScrapeCollector):
@@ -37,8 +39,9 @@ class BackupMetrics(ScrapeCollector):
     async def run(self) -> None:
         """Count the backups until cancelled. S3 bills for requests, so it is listed again only after a task ends."""
         listed_after: set[tuple[str, str]] | None = None
-        while True:
-            await asyncio.sleep(_POLL_SECONDS + self._counts.total() * _POLL_SECONDS_PER_BACKUP)
+
+        async def count_if_changed() -> None:
+            nonlocal listed_after
             ended: set[tuple[str, str]] = {
                 (task.id, task.kind) for task in self._context.table.tasks.values() if task.ended
             }
@@ -47,6 +50,14 @@ class BackupMetrics(ScrapeCollector):
                 with suppress(CurveError):
                     await self._count_own()
                     listed_after = ended
+
+        await repeat(
+            "backup metrics",
+            count_if_changed,
+            interval=lambda: _POLL_SECONDS + self._counts.total() * _POLL_SECONDS_PER_BACKUP,
+            pause_first=True,
+            log=log,
+        )
 
     async def _count_own(self) -> None:
         """Leave out the backups of other clusters in the same store, whose volumes may have the same paths."""

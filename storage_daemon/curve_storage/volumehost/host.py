@@ -10,9 +10,10 @@ import os
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.client.config import load_client_config
-from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NewerVersion, NotFound, Unavailable
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
@@ -150,13 +151,21 @@ class VolumeHost:
 
         If such a live upgrade fails, the old process continues to serve and the upgrade is retried later.
         """
-        while True:
+
+        async def replace_each() -> None:
             for supervised in self.inherited():
+                # It may have been detached or replaced during the upgrades before it.
                 if supervised in self.inherited():
                     await self._run_to_completion(self._upgrade([supervised]))
-            if not self.inherited():
-                return
-            await asyncio.sleep(_UPGRADE_RETRY_INTERVAL)
+                    note_progress()
+
+        await repeat(
+            "live upgrades",
+            replace_each,
+            interval=_UPGRADE_RETRY_INTERVAL,
+            until=lambda: not self.inherited(),
+            log=_log,
+        )
 
     async def _resume(self, attachment: Attachment) -> None:
         self.attachments[attachment.volume_id] = attachment
@@ -176,12 +185,16 @@ class VolumeHost:
             self._removals[attachment] = asyncio.create_task(self._finish_removal(attachment))
 
     async def _finish_removal(self, attachment: Attachment) -> None:
-        while self.attachments.get(attachment.volume_id) is attachment:
-            await asyncio.sleep(_REMOVAL_RETRY_INTERVAL)
-            try:
-                await self._run_to_completion(self._detach(attachment, force=False))
-            except (CurveError, OSError) as error:
-                _log.warning("failed to finish detaching a volume; retrying", path=attachment.path, reason=str(error))
+        await repeat(
+            "volume removal",
+            lambda: self._run_to_completion(self._detach(attachment, force=False)),
+            subject=attachment.path,
+            interval=_REMOVAL_RETRY_INTERVAL,
+            pause_first=True,
+            until=lambda: self.attachments.get(attachment.volume_id) is not attachment,
+            log=_log,
+            failure="failed to finish detaching a volume; retrying",
+        )
         del self._removals[attachment]
 
     async def stop(self) -> None:
@@ -217,26 +230,33 @@ class VolumeHost:
                 await asyncio.sleep(0.2)
 
     async def _watch_keeper(self) -> None:
-        """Periodically check that the keeper process holds every FUSE descriptor, and restore missing ones.
+        await repeat(
+            "keeper check",
+            self._check_keeper,
+            interval=_KEEPER_CHECK_INTERVAL,
+            aligned=True,
+            log=_log,
+            failure="failed to check the keeper; mounts may not survive the crash of a data process",
+        )
+
+    async def _check_keeper(self) -> None:
+        """Check that the keeper process holds every FUSE descriptor, and restore missing ones.
 
         Spare processes that this node has no use for are ended at the same time.
         """
-        while True:
-            try:
-                names = await self._context.keeper.names()
-                self.keeper_problem = None
-                for supervised in self._supervised():
-                    if not supervised.lock.locked():
-                        await supervised.sync_keeper(names)
-            except (CurveError, OSError) as error:
-                self.keeper_problem = str(error)
-                _log.warning(
-                    "failed to check the keeper; mounts may not survive the crash of a data process", reason=str(error)
-                )
+        try:
+            names = await self._context.keeper.names()
+            self.keeper_problem = None
+            for supervised in self._supervised():
+                if not supervised.lock.locked():
+                    await supervised.sync_keeper(names)
+        except (CurveError, OSError) as error:
+            self.keeper_problem = str(error)
+            raise
+        finally:
             now = self._context.clock.monotonic()
             self._context.spare.note_demand(bool(self.attachments), now)
             self.mounts.spare.note_demand(bool(self.mounts.by_id), now)
-            await asyncio.sleep(seconds_to_next_tick(_KEEPER_CHECK_INTERVAL, now))
 
     # -- Operations
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.aio.repeat import loop_reports
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Unavailable
 from curve_storage.fs.objectserver import daemon
@@ -66,6 +67,12 @@ class ObjectServers:
         await retry_until_ready(lambda: cluster.mds.namespace.CreateVolume(volume, timeout=5))
         for process in self.machines.values():
             self.world.scheduler.later(0, process.start)
+
+    def is_monitoring(self, name: str) -> bool:
+        """Return whether a server's three monitoring loops run, and none would fail its liveness probe."""
+        event_loop: Any = self.machines[name].loop
+        alive = {each.name for each in loop_reports(event_loop) if not (each.is_hung and each.restart_helps)}
+        return alive >= {"volume attachment", "volume holder", "volume growth"}
 
     def holder(self) -> Process:
         """Return the machine to which the volume is attached, or the first machine if that is not known."""

@@ -171,7 +171,7 @@ def simulated(world: Any) -> Iterator[None]:
         process = RUNNING.process
         fields = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("event", "source"))
         world.note(process.name if process else "-", f"{event.get('source')}: {event['event']} {fields}", method)
-        if process is not None and event["event"] == UNEXPECTED_FAILURE:
+        if process is not None and process.alive and event["event"] == UNEXPECTED_FAILURE:
             # The product survives a bug in a background loop, but a simulation must not overlook it.
             world.fail(f"{process.name}: {UNEXPECTED_FAILURE}: {fields}")
         raise structlog.DropEvent

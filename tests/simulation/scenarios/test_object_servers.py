@@ -50,7 +50,8 @@ async def lasting_fault(fault: str, scenario: Scenario) -> None:
     assert waited <= MAX_WAIT, f"a put waited {waited:.1f} s"
     if fault == "storage":
         former = scenario.pair.servers[first].failover
-        assert former is not None and former.readiness_problem() and not former.liveness_problem()
+        assert former is not None and former.readiness_problem()
+        assert scenario.pair.is_monitoring(first)
     if fault in ("storage", "chunkservers", "killed", "standby's clock"):
         assert scenario.attachment()[0] != first, "the volume has not moved"
     elif fault not in ("one chunkserver", "hanging disk"):
@@ -70,7 +71,7 @@ async def both_cut_off(scenario: Scenario) -> None:
     await asyncio.sleep(30)
     assert scenario.attachment() == before, "the volume has moved"
     for name, server in scenario.pair.servers.items():
-        assert server.failover is not None and server.failover.liveness_problem() is None
+        assert server.failover is not None and scenario.pair.is_monitoring(name)
         assert server.failover.readiness_problem() is not None, name
     scenario.cut([], [])
     await put
@@ -131,7 +132,7 @@ async def mds_outage(scenario: Scenario) -> None:
         process.wall_offset += 7200
     assert await scenario.longest_wait(5) <= MAX_WAIT
     for name, server in scenario.pair.servers.items():
-        assert server.failover is not None and server.failover.liveness_problem() is None
+        assert server.failover is not None and scenario.pair.is_monitoring(name)
         assert server.failover.readiness_problem() is None, name
     # New clients must find the active server through either of the two servers.
     for _ in range(4):

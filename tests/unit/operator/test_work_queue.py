@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Callable
 
 from curve_operator.kube.work_queue import STUCK_AFTER_SECONDS, ReconcileResult, WorkQueue
-from curve_storage.clock import ManualClock, SystemClock
+from curve_storage.clock import SystemClock
 from curve_storage.errors import Unavailable
+from curve_storage.telemetry.loops import check_liveness
+from tests.support.hung_loops import seconds_later
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -89,7 +91,6 @@ async def test_worker_exits_for_deleted_cluster_and_restarts_if_it_is_recreated(
 
 
 async def test_hung_reconcile_makes_operator_unhealthy() -> None:
-    clock = ManualClock()
     started = asyncio.Event()
 
     async def run(namespace: str, name: str) -> ReconcileResult:
@@ -97,10 +98,11 @@ async def test_hung_reconcile_makes_operator_unhealthy() -> None:
         await asyncio.Event().wait()
         raise AssertionError
 
-    workers = WorkQueue(run, clock, debounce=0)
+    workers = WorkQueue(run, SystemClock(), debounce=0)
     workers.wake("ns", "a")
     await asyncio.wait_for(started.wait(), 30)
-    assert workers.stuck() is None
-    clock.advance(STUCK_AFTER_SECONDS + 1)
-    assert "ns/a" in (workers.stuck() or "")
+    assert check_liveness().is_alive
+    with seconds_later(STUCK_AFTER_SECONDS + 1):
+        liveness = check_liveness()
+    assert not liveness.is_alive and "ns/a" in liveness.text
     await workers.close()

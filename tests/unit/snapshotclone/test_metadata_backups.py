@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.aio import repeat
 from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound, Unavailable
@@ -94,10 +95,13 @@ class Site:
         async def sleep(seconds: float) -> None:
             seen.append(seconds)
             if len(seen) == pauses:
-                raise asyncio.CancelledError
+                running.cancel()
+                await asyncio.sleep(0)
 
-        monkeypatch.setattr(metadata_schedule, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
-        await asyncio.wait([asyncio.create_task(self.schedule.run())])
+        for module in (metadata_schedule, repeat):
+            monkeypatch.setattr(module, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
+        running = asyncio.create_task(self.schedule.run())
+        await asyncio.wait([running])
         return seen
 
 

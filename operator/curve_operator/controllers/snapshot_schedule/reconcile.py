@@ -27,6 +27,7 @@ from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status.publisher import merge_conditions
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.telemetry import logs
@@ -51,23 +52,26 @@ _BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
 
 async def serve(kube: KubeClient, clock: Clock) -> None:
     """Reconcile all schedules periodically, until cancelled."""
-    while True:
-        try:
-            await reconcile_all(kube, datetime.fromtimestamp(clock.wall(), UTC))
-        except CurveError as error:
-            log.warning("failed to read the snapshot schedules; retrying", reason=str(error))
-        await asyncio.sleep(POLL_SECONDS - clock.wall() % POLL_SECONDS)
+    await repeat(
+        "snapshot schedules",
+        lambda: reconcile_all(kube, datetime.fromtimestamp(clock.wall(), UTC)),
+        interval=lambda: POLL_SECONDS - clock.wall() % POLL_SECONDS,
+        restart_helps=True,
+        log=log,
+        failure="failed to read the snapshot schedules; retrying",
+    )
 
 
 async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
     """Periodically expire the snapshots that a schedule has created but none manages any more, until cancelled."""
-    while True:
-        try:
-            await sweep(kube, datetime.fromtimestamp(clock.wall(), UTC))
-        # A resource in any namespace must not be able to stop the operator.
-        except Exception as error:
-            log.warning("failed to expire abandoned snapshots; retrying", reason=str(error))
-        await asyncio.sleep(SWEEP_SECONDS)
+    await repeat(
+        "abandoned snapshots",
+        lambda: sweep(kube, datetime.fromtimestamp(clock.wall(), UTC)),
+        interval=SWEEP_SECONDS,
+        restart_helps=True,
+        log=log,
+        failure="failed to expire abandoned snapshots; retrying",
+    )
 
 
 async def sweep(kube: KubeClient, now: datetime) -> None:
@@ -96,6 +100,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     classes: dict[str, plan.SnapshotClass] = {}
     covered: dict[str, list[str]] = {}
     for name in selection.class_names:
+        note_progress()
         # The snapshots of a class that is missing or invalid are kept.
         with suppress(NotFound, InvalidArgument):
             found, missing = await _get_classes(kube, name)
@@ -197,6 +202,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
             name = f"{namespace}/{resource['metadata']['name']}"
             log.error("failed to reconcile a snapshot schedule; retrying", schedule=name, exc_info=error)
         spent[namespace] += time.monotonic() - started
+        note_progress()
     FAILING_SCHEDULES.set(failing)
 
 
@@ -331,6 +337,7 @@ async def _attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curv
     """Attempt every change, so that one refusal does not affect the other PVCs, and return the first error."""
     errors = []
     for change in changes:
+        note_progress()
         try:
             await change()
         except CurveError as error:

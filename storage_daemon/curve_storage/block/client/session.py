@@ -12,6 +12,7 @@ import secrets
 from collections.abc import Callable
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.aio.tasks import ignore_exception
 from curve_storage.block.client.cipher import VolumeCipher
 from curve_storage.client.config import client_name
@@ -216,15 +217,17 @@ class VolumeSession:
     async def _renew_forever(self) -> None:
         # Retries slow down to the usual rate, so that an MDS that can serve all sessions recovers from any backlog.
         retries: Backoff | None = None
-        while True:
-            await asyncio.sleep(self._ttl / 3 if retries is None else retries.next())
+
+        async def renew_once() -> None:
+            nonlocal retries
             try:
                 await self.renew_or_reopen(self.generation, wait_for_ready=False)
             except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
+                # The volume was deleted or this client was fenced. It must not get the session back by trying again.
                 _log.error(
                     "the volume's session at the MDS has ended permanently", volume=self.volume.path, error=str(error)
                 )
-                return
+                raise StopRepeating from None
             except CurveError as error:
                 if retries is None:
                     _log.warning(
@@ -237,6 +240,13 @@ class VolumeSession:
                 if retries is not None:
                     _log.info("renewed the volume's session at the MDS after earlier failures", volume=self.volume.path)
                 retries = None
+
+        def choose_pause() -> float:
+            return self._ttl / 3 if retries is None else retries.next()
+
+        await repeat(
+            "volume session", renew_once, subject=self.volume.path, interval=choose_pause, pause_first=True, log=_log
+        )
 
 
 async def open_with_retries(session: VolumeSession, timeout: float | None, clock: Clock, stall: StallMonitor) -> None:

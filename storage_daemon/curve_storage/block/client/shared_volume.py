@@ -17,6 +17,7 @@ from functools import partial
 from typing import TypeVar
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, idle, repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.batching import CompletionCallback
 from curve_storage.block.client.session import OPEN_TIMEOUT
@@ -298,22 +299,29 @@ class SharedVolume:
         raise self._final_error
 
     async def _follow_epochs(self) -> None:
-        while (session := await self._open_session()) is not None:
-            if self.is_owner == session.read_only:
-                _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
-            if self._session is not None:
-                session.throttled_seconds = self._session.throttled_seconds
-                self._tasks.spawn(self._session.close(grace=0.0))
-            self._session = session
-            self._opened_at = self._cluster.clock.monotonic()
-            self._stall_reason = None
-            self._read_only_sessions += session.read_only
-            self._session_changed.set()
-            ended = asyncio.Event()
-            session.on_fenced(ended.set)
-            await ended.wait()
+        await repeat("shared volume", self._serve_epoch, subject=self.path, interval=0, log=_log)
         for callback in self._fence_callbacks:
             callback()
+
+    async def _serve_epoch(self) -> None:
+        """Open a session in the current epoch, and wait until a change of the owner ends it."""
+        session = await self._open_session()
+        if session is None:
+            raise StopRepeating
+        if self.is_owner == session.read_only:
+            _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
+        if self._session is not None:
+            session.throttled_seconds = self._session.throttled_seconds
+            self._tasks.spawn(self._session.close(grace=0.0))
+        self._session = session
+        self._opened_at = self._cluster.clock.monotonic()
+        self._stall_reason = None
+        self._read_only_sessions += session.read_only
+        self._session_changed.set()
+        ended = asyncio.Event()
+        session.on_fenced(ended.set)
+        with idle():
+            await ended.wait()
 
     async def _open_session(self) -> BlockVolume | None:
         """Open a session in the current epoch, with retries. Return None if the attachment has ended."""

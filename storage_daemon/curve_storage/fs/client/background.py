@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from curve_storage.clock import seconds_to_next_tick
-from curve_storage.errors import CurveError
+from curve_storage.aio.repeat import repeat
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS
 from curve_storage.fs.client.filesystem import Filesystem
@@ -45,29 +43,30 @@ class BackgroundTasks:
         """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
     def start(self, *, read_only: bool) -> None:
-        self._start_in_each_partition(SESSION_RENEW_INTERVAL, self._renew)
-        self._filesystem.start(self._run_periodically(READ_AHEAD_IDLE_SECONDS, self._evict_read_ahead))
+        self._start_in_each_partition("mount session", SESSION_RENEW_INTERVAL, self._renew)
+        self._filesystem.start(self._run_periodically("read-ahead", READ_AHEAD_IDLE_SECONDS, self._evict_read_ahead))
         if not read_only:
-            self._filesystem.start(self._run_periodically(1.0, self._flush_old))
-            self._start_in_each_partition(RENEW_INTERVAL, self._filesystem.admission.renew)
-            self._start_in_each_partition(SESSION_RENEW_INTERVAL, self._report_oldest_object)
+            self._filesystem.start(self._run_periodically("flush", 1.0, self._flush_old))
+            self._start_in_each_partition("space reservations", RENEW_INTERVAL, self._filesystem.admission.renew)
+            self._start_in_each_partition("oldest object", SESSION_RENEW_INTERVAL, self._report_oldest_object)
 
-    def _start_in_each_partition(self, interval: float, work: Callable[[int], Awaitable[None]]) -> None:
+    def _start_in_each_partition(self, name: str, interval: float, work: Callable[[int], Awaitable[None]]) -> None:
         async def run(partition_ino: int) -> None:
-            await self._run_periodically(interval, partial(work, partition_ino))
+            await self._run_periodically(name, interval, partial(work, partition_ino))
 
         self._filesystem.start(run_for_each_partition(lambda: self._metadata.used_partition_inos, run))
 
-    async def _run_periodically(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
-        last_error = ""
-        while self._metadata.calls.fatal_error is None:
-            try:
-                await work()
-                last_error = ""
-            except (CurveError, OSError) as error:
-                if last_error != (last_error := str(error)):
-                    _log.warning("a background task of the mount failed; it will be retried", reason=last_error)
-            await asyncio.sleep(seconds_to_next_tick(interval, self._filesystem.clock.monotonic()))
+    async def _run_periodically(self, name: str, interval: float, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` until the mount has been fenced, after which it must not renew or write anything."""
+        await repeat(
+            name,
+            work,
+            interval=interval,
+            aligned=True,
+            until=lambda: self._metadata.calls.fatal_error is not None,
+            log=_log,
+            failure="a background task of the mount failed; it will be retried",
+        )
 
     async def _report_oldest_object(self, partition_ino: int) -> None:
         """Tell a partition which objects this mount will not commit any more, so that its orphans can be deleted."""

@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
@@ -95,6 +96,7 @@ async def chunk_indexes(metadata: MetadataClient, ino: int) -> AsyncIterator[int
     """Yield the index of each chunk of a file that has slices."""
     index = 0
     while not (reply := await metadata.query(ino, NextChunk(ino, index), expected=(errno.ENXIO,))).errno:
+        note_progress()
         yield reply.chunk
         index = reply.chunk + 1
 
@@ -254,6 +256,7 @@ class Compactor:
             data, checksums = encode_object(await self._read(ino, plan, start, end), message, offset)
             # A cancelled upload could still create its object, after the cleanup has tried to delete it.
             await asyncio.shield(self._uploads.spawn(self._session.stores.put(store, name, data)))
+            note_progress()
             return checksums
 
     async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:

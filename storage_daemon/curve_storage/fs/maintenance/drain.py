@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Aborted, Corruption, FailedPrecondition, NotFound, Unavailable
@@ -88,6 +89,7 @@ class Drain:
         source = self._stores.client(self._source)
         target = self._stores.client(self._target)
         for name, size in objects:
+            note_progress()
             await asyncio.sleep(self._bandwidth.take(size, self._admin.metadata.clock.monotonic()))
             if self._stores.table.version != self._table.version:
                 raise Aborted("the stores were changed during a drain", where=source.where)
@@ -123,9 +125,11 @@ async def _find_missing(source: ObjectStore, target: ObjectStore) -> AsyncIterat
     """Yield pages of the objects of `source` that `target` does not list with the same size."""
     after = ""
     async for page in list_pages(source):
+        note_progress()
         missing = {each for each in page if OBJECT_NAME.fullmatch(each[0])}
         last = page[-1][0]
         while after < last and (present := await target.listing(after)):
+            note_progress()
             missing.difference_update(present)
             after = present[-1][0]
         after = last

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fs.client.data.object_io import object_names
@@ -116,6 +117,7 @@ async def _delete_from_store(
 
     async def delete_separately() -> None:
         for entry in remaining:
+            note_progress()
             try:
                 await stores.delete(store_id, object_names([(entry.ino, entry.file_slice)])[store_id])
             except CurveError as error:
@@ -126,6 +128,7 @@ async def _delete_from_store(
             while len(names) > PACED_DELETION_SIZE and is_paced():
                 started = now()
                 await stores.delete(store_id, names[:PACED_DELETION_SIZE])
+                note_progress()
                 del names[:PACED_DELETION_SIZE]
                 await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
             await stores.delete(store_id, names)

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, CurveError, NotFound
 from curve_storage.fs.admin import fsck
@@ -217,6 +218,7 @@ class _Scan:
         room = MAX_CANDIDATES - sum(map(len, self.candidates.values()))
         candidates = self.candidates[store_id] = {}
         async for page in list_pages(self._stores.client(store_id)):
+            note_progress()
             for name, size in page:
                 self._listed.add(f"{store_id} {size} {name}")
                 if name in self._referenced or name == MARKER_NAME or name.endswith(RELEASED_SUFFIX):

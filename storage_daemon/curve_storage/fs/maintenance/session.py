@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet, gather_all
 from curve_storage.client.cluster import Cluster
-from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -26,10 +26,13 @@ from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, EndSession, RenewMaintenance
 from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.telemetry import logs
 
 RENEW_INTERVAL: Final = SESSION_TTL / 10
 """Seconds between renewals. They also keep the partitions' clocks running while the file system is not mounted."""
 _END_TIMEOUT: Final = 2.0
+
+_log = logs.get("files")
 
 
 @dataclass(frozen=True)
@@ -77,8 +80,17 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
 
 
 async def _keep_alive(session: MaintenanceSession, partition_ino: int) -> None:
-    while True:
-        await asyncio.sleep(seconds_to_next_tick(RENEW_INTERVAL, session.metadata.clock.monotonic()))
+    async def renew() -> None:
         # The session's other requests fail in the same way, and their callers report it.
         with suppress(CurveError):
             await session.renew(partition_ino)
+
+    await repeat(
+        "maintenance session",
+        renew,
+        subject=session.filesystem.name,
+        interval=RENEW_INTERVAL,
+        aligned=True,
+        pause_first=True,
+        log=_log,
+    )

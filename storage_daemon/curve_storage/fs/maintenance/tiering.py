@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Compactor, chunk_indexes, load_chunk
@@ -66,6 +67,7 @@ async def move_unchanged(
     damage = None
     while True:
         page = await metadata.query(partition_ino, ListUnchangedFiles(before, MIN_FILE_BYTES, after))
+        note_progress()
         for ino in page.inos:
             async for index in chunk_indexes(metadata, ino):
                 try:

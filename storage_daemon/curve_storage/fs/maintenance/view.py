@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Aborted
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.metadata import keys
@@ -40,6 +41,7 @@ class View:
         """Yield the view's keys and values within the given sorted, disjoint key ranges, page by page."""
         while ranges:
             reply = await self._query(ranges[:MAX_PAGE_ITEMS])
+            note_progress()
             yield reply.pairs
             if reply.has_more:
                 following = reply.pairs[-1][0] + b"\0"

@@ -8,15 +8,17 @@ import os
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import Inode, QuotaDirectory
 from curve_storage.fs.protocol.requests.quotas import ListQuotaDirectories
 from curve_storage.fuse.statistics import SessionStatistics
-from curve_storage.telemetry import claims
+from curve_storage.telemetry import claims, logs
 
 _MAX_INODES: Final = 16384
 _POLL_SECONDS: Final = 2.0
@@ -27,6 +29,8 @@ IDLE_SECONDS: Final = 3600.0
 """Seconds without a request after which a directory is no longer reported."""
 MAX_REPORT_BYTES: Final = 96 * 1024
 """The report is part of a control message, whose size is limited. This is enough for more than 100 directories."""
+
+_log = logs.get("files")
 
 
 @dataclass
@@ -68,9 +72,12 @@ class DirectoryStatistics:
 
     async def run(self, metadata: MetadataClient) -> None:
         """Periodically update the names and labels of the quota directories in use, until cancelled."""
-        while True:
-            await asyncio.sleep(_POLL_SECONDS)
-            await self.refresh(metadata, metadata.clock.monotonic())
+        await repeat(
+            "directory labels", partial(self._refresh_now, metadata), interval=_POLL_SECONDS, pause_first=True, log=_log
+        )
+
+    async def _refresh_now(self, metadata: MetadataClient) -> None:
+        await self.refresh(metadata, metadata.clock.monotonic())
 
     async def refresh(self, metadata: MetadataClient, now: float) -> None:
         """Fetch the names and labels of the directories in use, and forget idle ones. An idle mount sends nothing."""

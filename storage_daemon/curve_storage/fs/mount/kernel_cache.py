@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from functools import partial
 from typing import Final
 
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.aio.tasks import ignore_exception
-from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.mount.pending_replies import KernelReply, PendingReplies
@@ -67,6 +69,21 @@ class _SentInode:
         self.used_at = self.until = self.no_xattrs_until = _NEVER
         self.had_xattrs = False
         self.uncached_replies = 0
+
+
+class _PollState:
+    """How far a mount has followed the invalidations of one partition.
+
+    Attributes:
+        term: The Raft term of the leader that sent the latest invalidation.
+        number: The number of that invalidation.
+        tasks: The invalidations that the leader does not know to be finished, each with its remaining inodes.
+    """
+
+    def __init__(self) -> None:
+        self.term = 0
+        self.number = 0
+        self.tasks: dict[asyncio.Task[None], set[int]] = {}
 
 
 class KernelCache:
@@ -238,39 +255,47 @@ class KernelCache:
             self._files.start(self._poll(metadata, partition_ino))
 
     async def _poll(self, metadata: MetadataClient, partition_ino: int) -> None:
-        term = number = 0
-        # The invalidations that the leader does not know to be finished, each with its remaining inodes.
-        tasks: dict[asyncio.Task[None], set[int]] = {}
-        while metadata.calls.fatal_error is None:
-            late = self._late_inodes(partition_ino)
-            if not (tasks or late or self._now() < self._watch_until[partition_ino]):
-                break
-            try:
-                for finished in [each for each in tasks if each.done()]:
-                    del tasks[finished]
-                    finished.result()
-                query = WatchInvalidations(term, number, [ino for inos in tasks.values() for ino in inos], late)
-                reply = await metadata.query_partition(partition_ino, query)
-                if reply.term != term:
-                    term = reply.term
-                    number = 0
-                if reply.number:
-                    number = reply.number
-                    unfinished = {*reply.attributes, *reply.names}
-                    task = self._files.start(self.invalidate(reply.attributes, reply.names, unfinished))
-                    tasks[task] = unfinished
-                    await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)
-                continue
-            except (CurveError, OSError) as error:
-                if metadata.calls.fatal_error is None:
-                    _log.warning(
-                        "failed to invalidate metadata in the kernel; changes by other mounts wait until it expires",
-                        reason=str(error),
-                    )
-                # The leader then sends all unacknowledged invalidations again.
-                term = number = 0
-            await asyncio.sleep(_RETRY_SECONDS)
+        poll = partial(self._poll_once, metadata, partition_ino, _PollState())
+        await repeat(
+            "kernel invalidations",
+            poll,
+            interval=0.0,
+            retry=Backoff(_RETRY_SECONDS, _RETRY_SECONDS),
+            log=_log,
+            failure="failed to invalidate metadata in the kernel; changes by other mounts wait until it expires",
+        )
         del self._watch_until[partition_ino]
+
+    async def _poll_once(self, metadata: MetadataClient, partition_ino: int, state: _PollState) -> None:
+        """Wait for the next invalidations of a partition, and start to apply them."""
+        if metadata.calls.fatal_error is not None:
+            raise StopRepeating
+        tasks = state.tasks
+        late = self._late_inodes(partition_ino)
+        if not (tasks or late or self._now() < self._watch_until[partition_ino]):
+            raise StopRepeating
+        try:
+            for finished in [each for each in tasks if each.done()]:
+                del tasks[finished]
+                finished.result()
+            query = WatchInvalidations(state.term, state.number, [ino for inos in tasks.values() for ino in inos], late)
+            reply = await metadata.query_partition(partition_ino, query)
+            if reply.term != state.term:
+                state.term = reply.term
+                state.number = 0
+            if reply.number:
+                state.number = reply.number
+                unfinished = {*reply.attributes, *reply.names}
+                task = self._files.start(self.invalidate(reply.attributes, reply.names, unfinished))
+                tasks[task] = unfinished
+                await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)
+        except (Exception, asyncio.CancelledError):
+            # A failed invalidation must not be acknowledged. The leader then sends all unacknowledged ones again.
+            state.term = 0
+            state.number = 0
+            if metadata.calls.fatal_error is not None:
+                raise StopRepeating from None
+            raise
 
     def _late_inodes(self, partition_ino: int) -> list[int]:
         now = self._now()

@@ -61,15 +61,15 @@ class ObjectServer:
             max_inflight_bytes=_MAX_INFLIGHT_BYTES,
         )
         backend: StorageBackend
+        disk: DirectoryBackend | None = None
         if config.volume is not None:
             backend = self.failover = self._create_failover(config.volume, keyring, clock)
-            liveness = self.failover.liveness_problem
             readiness = self.failover.readiness_problem
         else:
             assert config.data is not None
             backend = disk = DirectoryBackend(config.data)
             self._closing.callback(os.close, disk.lock())
-            liveness = readiness = disk.health_problem
+            readiness = disk.health_problem
         service = ObjectService(backend)
         service.register(server)
         self._closing.push_async_callback(service.finish)
@@ -89,6 +89,8 @@ class ObjectServer:
         for index, gauge in enumerate(space_gauges):
             gauge.set_function(partial(_space, backend, index))
         host, port = split_address(config.http)
+        # A restart does not help against the outage of a volume's cluster, so only a directory can fail liveness.
+        liveness = disk.health_problem if disk is not None else lambda: None
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
         await http.start()
         self._closing.push_async_callback(http.stop)

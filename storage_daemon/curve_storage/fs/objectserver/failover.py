@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -144,12 +145,13 @@ class FailoverBackend:
 
     def start(self) -> None:
         """Start the background tasks that poll the MDS for its time, check the active server and extend the volume."""
-        loop = asyncio.get_running_loop()
-        self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder, self._grow)]
-
-    def liveness_problem(self) -> str | None:
-        """Return a problem that a restart would solve, or None. An outage of the cluster is not such a problem."""
-        return "the monitoring of the volume has stopped" if any(task.done() for task in self._monitors) else None
+        # The last two wait for the volume's chunkservers, whose outage a restart would not end.
+        monitors = [
+            repeat("volume attachment", self._poll_mds, interval=POLL_INTERVAL, restart_helps=True, log=log),
+            repeat("volume holder", self._check_holder, interval=POLL_INTERVAL, log=log),
+            repeat("volume growth", self._grow, interval=POLL_INTERVAL, log=log),
+        ]
+        self._monitors = [asyncio.create_task(monitor) for monitor in monitors]
 
     def readiness_problem(self) -> str | None:
         """Return why this server can neither serve requests nor direct them to the active server, or None."""
@@ -163,7 +165,7 @@ class FailoverBackend:
             return f"volume {self._volume.path} is unreachable from the holder, and this standby cannot take over"
         if self._has_lasted(self._mds_failing_since) and not self._working_holder:
             return "this standby reaches neither the MDS nor a holder"
-        return self.liveness_problem()
+        return None
 
     def _has_lasted(self, since: float | None) -> bool:
         return since is not None and self._cluster.clock.monotonic() - since >= _UNREADY_AFTER
@@ -496,7 +498,7 @@ class FailoverBackend:
 
         loop = asyncio.get_running_loop()
         opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, self._layout, epoch=epoch))
-        testing = loop.create_task(_repeat(test))
+        testing = loop.create_task(repeat("volume opening", test, interval=POLL_INTERVAL, log=log))
         try:
             await asyncio.wait([opening])
         finally:
@@ -524,12 +526,6 @@ class FailoverBackend:
         finally:
             await channels.close()
         return True
-
-
-async def _repeat(step: Callable[[], Awaitable[None]]) -> None:
-    while True:
-        await step()
-        await asyncio.sleep(POLL_INTERVAL)
 
 
 class _HeldByOther(Exception):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
@@ -31,6 +32,7 @@ async def remove_snapshots(metadata: MetadataClient) -> None:
         for each in snapshots:
             await gather_or_cancel(end_capture(metadata, number, each.id, drop=True) for number in each.partitions)
             await metadata.execute(ROOT_INO, ForgetSnapshot(each.id))
+            note_progress()
 
     # An unavailable partition must not keep the snapshots of the others from being removed.
     await gather_or_cancel(map(remove, groups.values()))
@@ -49,4 +51,4 @@ async def end_capture(metadata: MetadataClient, partition: int, snapshot_id: int
     """
     command = EndCapture(snapshot_id, drop)
     while (await metadata.execute(partition << INO_BITS, command, expected=(errno.EINPROGRESS,))).errno:
-        pass
+        note_progress()

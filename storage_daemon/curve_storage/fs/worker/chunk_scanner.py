@@ -10,6 +10,7 @@ import asyncio
 import errno
 from typing import Final, NamedTuple
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
@@ -103,6 +104,7 @@ class ChunkScanner:
             page = await self._metadata.query(self._partition_ino, ListChangedChunks(urgent_dir, after))
             finished = []
             for changed in page.chunks:
+                note_progress()
                 if (changed.quota_dir in self.urgent) == is_routine or (changed.ino, changed.chunk) in failed:
                     continue
                 try:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin.lifecycle import store_key_record
 from curve_storage.fs.maintenance.session import open_session
@@ -44,19 +44,25 @@ class Worker:
     async def run(self) -> None:
         """Start and stop maintainers as file systems come and go, until cancelled."""
         try:
-            while True:
-                try:
-                    await self._reconcile()
-                    self._problem = None
-                except CurveError as error:
-                    self._problem = f"cannot list the file systems: {error}"
-                    _log.warning("failed to list the file systems; it will be retried", reason=str(error))
-                await asyncio.sleep(seconds_to_next_tick(_LIST_INTERVAL, self._cluster.clock.monotonic()))
+            await repeat(
+                "file system list",
+                self._reconcile,
+                interval=_LIST_INTERVAL,
+                aligned=True,
+                restart_helps=True,
+                log=_log,
+                failure="failed to list the file systems; it will be retried",
+            )
         finally:
             await self._tasks.cancel_and_wait()
 
     async def _reconcile(self) -> None:
-        listed = (await self._cluster.mds.filesystems.List(pb.ListRequest())).filesystems
+        try:
+            listed = (await self._cluster.mds.filesystems.List(pb.ListRequest())).filesystems
+        except CurveError as error:
+            self._problem = f"cannot list the file systems: {error}"
+            raise
+        self._problem = None
         ready = {each.id: each.name for each in listed if each.status == pb.FILESYSTEM_STATUS_READY}
         for filesystem_id, task in list(self._maintainers.items()):
             if filesystem_id not in ready or task.done():

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import quotas, referrals
 from curve_storage.fs.admin.space import combine, read_partition
@@ -94,6 +94,7 @@ class Maintainer:
         self._cluster = cluster
         self._session = session
         self._name = session.filesystem.name
+        self._subject = f"{self._name}, partition {self._number}"
         self._config = config
         self._compactor = compactor
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
@@ -137,12 +138,26 @@ class Maintainer:
             await self._tasks.cancel_and_wait()
 
     async def _repeat(self, task: str, interval: float, step: Callable[[], Awaitable[None]]) -> None:
-        while (ended := self._session.metadata.calls.fatal_error) is None:
-            await self._attempt(task, step())
-            now = self._cluster.clock.monotonic()
-            is_idle = now - self._changed_at > _IDLE_AFTER and not (self._space.nearly_full or self._scanner.urgent)
-            await asyncio.sleep(seconds_to_next_tick(max(interval, RENEW_INTERVAL) if is_idle else interval, now))
-        raise ended
+        """Run a maintenance task periodically. Raises the error that has ended the session."""
+        calls = self._session.metadata.calls
+
+        def choose_interval() -> float:
+            is_unchanged = self._cluster.clock.monotonic() - self._changed_at > _IDLE_AFTER
+            is_idle = is_unchanged and not (self._space.nearly_full or self._scanner.urgent)
+            return max(interval, RENEW_INTERVAL) if is_idle else interval
+
+        await repeat(
+            f"file system {task}",
+            lambda: self._attempt(task, step()),
+            subject=self._subject,
+            interval=choose_interval,
+            aligned=True,
+            until=lambda: calls.fatal_error is not None,
+            log=_log,
+        )
+        # The metaservers have fenced this session, so the worker must open a new one.
+        assert calls.fatal_error is not None
+        raise calls.fatal_error
 
     async def _attempt(self, task: str, step: Awaitable[None]) -> None:
         try:
@@ -216,9 +231,14 @@ class Maintainer:
         self._refused = refused
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:
-        while quota_dir in self._scanner.urgent:
-            await self._attempt("compaction", self._scanner.scan(quota_dir))
-            await asyncio.sleep(_URGENT_INTERVAL)
+        await repeat(
+            "file system compaction",
+            lambda: self._attempt("compaction", self._scanner.scan(quota_dir)),
+            subject=self._subject,
+            interval=_URGENT_INTERVAL,
+            until=lambda: quota_dir not in self._scanner.urgent,
+            log=_log,
+        )
 
     async def _collect_garbage(self) -> None:
         while True:
@@ -228,6 +248,7 @@ class Maintainer:
             deleted = await garbage.collect_batch(
                 self._session, self._partition_ino, early=early, waiting=self._waiting, is_paced=self._is_deletion_paced
             )
+            note_progress()
             if deleted is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)
             elif self._scanner.urgent:
@@ -246,6 +267,7 @@ class Maintainer:
         metadata = self._session.metadata
         while self._space.trash_due and (reply := await metadata.execute(self._partition_ino, ExpireTrash())).purged:
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
+            note_progress()
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
 

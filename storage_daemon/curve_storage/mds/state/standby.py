@@ -18,6 +18,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 from curve_storage.aio.pacing import batches
+from curve_storage.aio.repeat import repeat
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.watch import Change, replay
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, Unavailable
@@ -64,9 +65,23 @@ class StandbyTables:
 
     async def follow(self) -> None:
         """Call `refresh` periodically, until cancelled."""
-        while True:
-            await asyncio.sleep(self._pause)
+        await repeat(
+            "standby copy",
+            self._refresh_or_discard,
+            interval=lambda: self._pause,
+            pause_first=True,
+            restart_helps=True,
+            log=log,
+        )
+
+    async def _refresh_or_discard(self) -> None:
+        try:
             await self.refresh()
+        except Exception:
+            # A bug may have left a change half applied, and this MDS must never lead with such a copy.
+            self._copy = None
+            _current.set(0)
+            raise
 
     async def refresh(self) -> None:
         """Bring this standby's copy of the metadata up to date with etcd, loading it all if necessary.

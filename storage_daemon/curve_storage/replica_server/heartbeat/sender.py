@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from curve_storage import __version__
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.clock import seconds_to_next_tick
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound
@@ -93,6 +92,7 @@ class HeartbeatSender:
         self._beats = 0
         self._want_full = True
         self._requested = asyncio.Event()
+        self._is_requested = False
         self._last: mds_pb2.HeartbeatRequest | None = None
         # The signature of the last report that the MDS has acknowledged for each group.
         self._sent: dict[int, tuple[object, ...]] = {}
@@ -105,20 +105,32 @@ class HeartbeatSender:
 
     async def run(self) -> None:
         """Send heartbeats until cancelled."""
+
+        async def beat_once() -> None:
+            is_requested = self._is_requested
+            # Reset the flag first, so that a request made during this heartbeat triggers another one.
+            self._is_requested = False
+            try:
+                await self.beat(may_skip=not is_requested)
+            except DiskFailed as error:
+                self._store.failed(error)
+
         try:
-            while True:
-                requested = self._requested.is_set()
-                # Clear the event first, so that a request made during this heartbeat triggers another one.
-                self._requested.clear()
-                await self.beat(may_skip=not requested)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(seconds_to_next_tick(self._interval, self._clock.monotonic())):
-                        await self._requested.wait()
+            await repeat(
+                "heartbeat",
+                beat_once,
+                interval=lambda: self._interval,
+                aligned=True,
+                wake=self._requested,
+                restart_helps=True,
+                log=log,
+            )
         finally:
             await self._tasks.cancel_and_wait()
 
     def report(self) -> None:
         """Send the next heartbeat immediately."""
+        self._is_requested = True
         self._requested.set()
 
     async def beat(self, *, may_skip: bool = False) -> bool:
@@ -299,11 +311,20 @@ class HeartbeatSender:
 
     async def run_housekeeping(self, interval: float = 1.0) -> None:
         """Check the disk's free space and empty its trash every `interval` seconds, until cancelled."""
-        while True:
-            await asyncio.sleep(seconds_to_next_tick(interval, self._clock.monotonic()))
+
+        async def keep_house() -> None:
             try:
                 await self._store.housekeeping()
             except DiskFailed as error:
+                # This stops the server, which must not acknowledge writes on a disk that has failed.
                 self._store.failed(error)
-            except CurveError as error:
-                log.warning("disk housekeeping failed; will retry", error=str(error))
+
+        await repeat(
+            "disk housekeeping",
+            keep_house,
+            interval=interval,
+            aligned=True,
+            pause_first=True,
+            log=log,
+            failure="disk housekeeping failed; will retry",
+        )

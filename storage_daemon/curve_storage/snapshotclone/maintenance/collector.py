@@ -20,7 +20,9 @@ from dataclasses import dataclass, field
 import msgspec
 from msgspec.structs import replace
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.errors import CurveError, NotFound, NotLeader
 from curve_storage.snapshotclone.state.tasks import Task
 from curve_storage.snapshotclone.steps.context import TermContext
@@ -138,19 +140,28 @@ class Collector:
 
     async def run(self) -> None:
         """Delete unused backup data and verify part of the rest at the configured interval, until cancelled."""
+        retry_seconds = min(self._context.config.collector_interval, _RETRY_SECONDS)
+        await repeat(
+            "backup collection",
+            self._wait_and_run_pass,
+            interval=0,
+            retry=Backoff(retry_seconds, retry_seconds),
+            log=log,
+            failure="failed to delete unused backup data and verify the rest; will retry",
+        )
+
+    async def _wait_and_run_pass(self) -> None:
         interval = self._context.config.collector_interval
-        while True:
-            try:
-                state = await self._load()
-                _stored.set(state.stored_bytes)
-                _cycle.set(interval / self._verified_share(state))
-                while not state.current and state.waited < interval:
-                    await asyncio.sleep(tick := max(min(1.0, interval), interval / _TICKS_PER_INTERVAL))
-                    state = await self._save(state, waited=state.waited + tick)
-                await self.run_pass()
-            except CurveError as error:
-                log.warning("failed to delete unused backup data and verify the rest; will retry", error=str(error))
-                await asyncio.sleep(min(interval, _RETRY_SECONDS))
+        state = await self._load()
+        _stored.set(state.stored_bytes)
+        _cycle.set(interval / self._verified_share(state))
+        # The time waited is stored as it passes, so that restarts do not postpone the pass for ever.
+        tick = max(min(1.0, interval), interval / _TICKS_PER_INTERVAL)
+        while not state.current and state.waited < interval:
+            with idle():
+                await asyncio.sleep(tick)
+            state = await self._save(state, waited=state.waited + tick)
+        await self.run_pass()
 
     async def run_pass(self) -> None:
         """Go through the backups of all volumes once, deleting unused objects and verifying a share of the others.

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import IO
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.client import metadata_backup
 from curve_storage.errors import Corruption, CurveError, Internal, Unavailable
 from curve_storage.proto import mds_pb2
@@ -52,34 +53,45 @@ class MetadataSchedule(ScrapeCollector):
 
     async def run(self) -> None:
         """Make the backups that are due, until cancelled."""
-        # Only the first wait depends on the wall clock, which can therefore delay a backup by one interval at most.
-        await asyncio.sleep(await self._retry(is_first=True))
-        while True:
-            await asyncio.sleep(await self._retry(is_first=False))
-
-    async def _retry(self, *, is_first: bool) -> float:
-        """Try until there is a recent backup, and return the seconds until the next one is due."""
-        backoff = Backoff(_POLL_SECONDS, min(_MAX_RETRY_SECONDS, self._config.interval))
+        is_first = True
         failures = 0
-        while True:
+        pause = 0.0
+
+        async def attempt() -> None:
+            nonlocal is_first, failures, pause
             try:
-                # A new cluster has nothing to back up, and the MDS itself reports that it has lost its metadata.
-                while not (await self._context.mds.admin.GetStatus(mds_pb2.Empty())).pools:
-                    await asyncio.sleep(_POLL_SECONDS)
-                if is_first and (newest := await self._find_newest(await self._context.get_cluster_id())):
-                    age = self._context.clock.wall() - newest.created_ms / 1000
-                    if 0 <= age < self._config.interval:
-                        self.error = None
-                        return self._config.interval - age
-                await self.back_up()
-            except Exception as raised:
-                error = raised if isinstance(raised, CurveError) else Internal(repr(raised), todo="See the log")
-                log.warning("the metadata backup failed; will retry", error=str(error), exc_info=error is not raised)
-                if (failures := failures + 1) > _TOLERATED_FAILURES:
-                    self.error = error
-                await asyncio.sleep(backoff.next())
-            else:
-                return self._config.interval
+                pause = await self._back_up_if_due(is_first=is_first)
+            except Exception as error:
+                failures += 1
+                if failures > _TOLERATED_FAILURES:
+                    self.error = error if isinstance(error, CurveError) else Internal(repr(error), todo="See the log")
+                raise
+            is_first = False
+            failures = 0
+
+        await repeat(
+            "metadata backup",
+            attempt,
+            interval=lambda: pause,
+            retry=Backoff(_POLL_SECONDS, min(_MAX_RETRY_SECONDS, self._config.interval)),
+            log=log,
+            failure="the metadata backup failed; will retry",
+        )
+
+    async def _back_up_if_due(self, *, is_first: bool) -> float:
+        """Make sure that there is a recent backup, and return the seconds until the next one is due."""
+        # A new cluster has nothing to back up, and the MDS itself reports that it has lost its metadata.
+        while not (await self._context.mds.admin.GetStatus(mds_pb2.Empty())).pools:
+            with idle():
+                await asyncio.sleep(_POLL_SECONDS)
+        # Only the first wait depends on the wall clock, which can therefore delay a backup by one interval at most.
+        if is_first and (newest := await self._find_newest(await self._context.get_cluster_id())):
+            age = self._context.clock.wall() - newest.created_ms / 1000
+            if 0 <= age < self._config.interval:
+                self.error = None
+                return self._config.interval - age
+        await self.back_up()
+        return self._config.interval
 
     async def back_up(self) -> None:
         """Make a backup now, and delete the old ones. Raise CurveError if the backup fails."""

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager, suppress
 
 import msgspec
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet, ignore_exception
-from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, NotLeader, Unavailable
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.model import standby
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.proto import mds_pb2
@@ -58,14 +59,19 @@ class ReplicationManager:
 
     async def run(self) -> None:
         """Run all replications until cancelled."""
+
+        async def check() -> None:
+            await self._load()
+            await self._check_space()
+
         try:
-            while True:
-                try:
-                    await self._load()
-                    await self._check_space()
-                except CurveError as error:
-                    log.warning("failed to check the replications; will retry", error=str(error))
-                await asyncio.sleep(supervisor.ROUND_SECONDS)
+            await repeat(
+                "replication checks",
+                check,
+                interval=supervisor.ROUND_SECONDS,
+                log=log,
+                failure="failed to check the replications; will retry",
+            )
         finally:
             self._is_closed = True
             await self._stop(*self._tasks)

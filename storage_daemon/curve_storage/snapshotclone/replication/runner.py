@@ -13,6 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import repeat
 from curve_storage.errors import Corruption, CurveError, DeadlineExceeded, Internal, NoBackupStore, NoSpace
 from curve_storage.snapshotclone.replication import decide, format, records
 from curve_storage.snapshotclone.replication.bucket import Bucket
@@ -176,27 +177,37 @@ class Runner:
     async def run(self) -> None:
         """Work until the replication is removed. Errors are reported and retried without limit."""
         backoff = Backoff(0.5, 15.0)
-        self._observed_at, self._acted_at, self._may_finish = -math.inf, self._clock.monotonic(), True
-        while not self.is_removed:
+        self._observed_at = -math.inf
+        self._acted_at = self._clock.monotonic()
+        self._may_finish = True
+
+        async def attempt() -> None:
             if self.error is None:
                 self._worked_at = self._clock.monotonic()
+                backoff.reset()
             try:
                 await self._work()
             except Exception as error:
-                if self.error is None:
-                    backoff.reset()
                 self.error = error if isinstance(error, CurveError) else Internal(repr(error), todo="Report this bug")
                 self._observed_at = -math.inf
-                log.warning(
-                    "a replication has failed; will retry",
-                    replication=self.local.name,
-                    error=str(self.error),
-                    exc_info=self.error is not error,
-                )
-                await asyncio.sleep(min(backoff.next(), 1.0 if self.local.record.settings.is_forced else math.inf))
-            else:
-                self.error = None
-                await asyncio.sleep(self._choose_pause())
+                raise
+            self.error = None
+
+        def choose_pause() -> float:
+            if self.error is None:
+                return self._choose_pause()
+            # Applications are waiting for a forced promotion.
+            return min(backoff.next(), 1.0 if self.local.record.settings.is_forced else math.inf)
+
+        await repeat(
+            "replication",
+            attempt,
+            subject=self.local.name,
+            interval=choose_pause,
+            until=lambda: self.is_removed,
+            log=log,
+            failure="a replication has failed; will retry",
+        )
 
     async def _work(self) -> None:
         """Read the other site's state, and act until there is nothing to do."""

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from curve_storage.aio.repeat import idle, note_progress
+
 LATE_SECONDS = 10.0
 """A transfer that takes longer than this gives up its slot."""
 URGENT_PER_OTHER = 10
@@ -116,7 +118,8 @@ class TransferSlots:
         if state.is_urgent:
             self._urgent[key] = state
         else:
-            await self._give_way()
+            with idle():
+                await self._give_way()
         try:
             async with self._slots.hold(lambda: state.is_late) as step_aside:
                 await asyncio.sleep(get_delay())
@@ -129,6 +132,7 @@ class TransferSlots:
             self._urgent.pop(key, None)
         state.is_late = is_late
         self.completed += 1
+        note_progress()
         if state.is_urgent and not is_late:
             self._urgent_completed += 1
             self._urgent_until = loop.time() + _URGENT_PAUSE_SECONDS

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from curve_storage.aio.pacing import batches, cooperatively
+from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel, ignore_exception
 from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
@@ -550,3 +551,6 @@ async def within(seconds: float, request: Awaitable[T], where: str) -> T:
             where=where,
             todo="Check the store and the connection to it",
         ) from None
+    finally:
+        # A pass over all backups takes hours. It does not hang for as long as its requests end.
+        note_progress()

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, DeadlineExceeded, NotFound, ResourceExhausted
 from curve_storage.fs.admin import space as space_usage
@@ -140,16 +142,20 @@ class Supervisor:
 
         The checks run separately, so that an unreachable daemon delays only the check that needs it.
         """
-
-        async def repeat(check: Callable[[], Awaitable[None]]) -> None:
-            while True:
-                await asyncio.sleep(ROUND_SECONDS)
-                try:
-                    await check()
-                except (CurveError, TimeoutError) as error:
-                    log.warning("failed to check the running tasks; will retry", error=str(error))
-
-        await gather_or_cancel(map(repeat, (self.check_deadlines, self.check_disks, self.check_stores)))
+        repeat_check = partial(
+            repeat,
+            interval=ROUND_SECONDS,
+            pause_first=True,
+            log=log,
+            failure="failed to check the running tasks; will retry",
+        )
+        await gather_or_cancel(
+            [
+                repeat_check("task deadlines", self.check_deadlines),
+                repeat_check("task disk space", self.check_disks),
+                repeat_check("task store space", self.check_stores),
+            ]
+        )
 
     async def check_deadlines(self) -> None:
         """Update how long each running task has been without progress, and stop those that exceed their deadline."""

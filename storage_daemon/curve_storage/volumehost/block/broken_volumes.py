@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
@@ -41,7 +42,9 @@ class BrokenVolumeMonitor:
 
     async def _monitor(self) -> None:
         checks: dict[Attachment, asyncio.Task[None]] = {}
-        while self._attachments:
+
+        async def check_and_report() -> None:
+            nonlocal checks
             try:
                 table = mounts()
             except OSError as error:
@@ -51,7 +54,10 @@ class BrokenVolumeMonitor:
                 checks = {attachment: check for attachment, check in checks.items() if not check.done()}
                 for attachment in self._attachments.values() - checks.keys():
                     checks[attachment] = self._tasks.spawn(attachment.check_filesystem(table))
+            # The pause runs beside the report, so that a slow MDS does not delay the next checks.
             await asyncio.gather(self._report(), asyncio.sleep(_INTERVAL))
+
+        await repeat("broken volumes", check_and_report, interval=0, until=lambda: not self._attachments, log=_log)
 
     async def _report(self) -> None:
         broken = [

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.attach import loop
 from curve_storage.errors import CurveError
@@ -48,18 +49,22 @@ class CacheFlusher:
 
     async def _poll(self) -> None:
         seen: list[int] = []
-        while self._attachments:
+
+        async def poll_once() -> None:
+            nonlocal seen
             try:
                 poll = pb.PollFlushesRequest(host=self._machine_id, seen=seen)
                 reply = await self._mds().snapshots.PollFlushes(poll, timeout=_POLL_TIMEOUT_SECONDS)
             except CurveError:
                 # The data processes already report an unreachable MDS.
                 await asyncio.sleep(_RETRY_SECONDS)
-                continue
+                return
             for request in reply.requests:
                 if request.id not in seen:
                     self._tasks.spawn(self._answer(request))
             seen = [request.id for request in reply.requests]
+
+        await repeat("flush requests", poll_once, interval=0, until=lambda: not self._attachments, log=_log)
 
     async def _answer(self, request: pb.FlushRequest) -> None:
         result = pb.FlushResult(id=request.id, flushed=await self._flush(request.volume_id))

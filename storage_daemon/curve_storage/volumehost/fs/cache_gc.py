@@ -12,15 +12,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.aio.repeat import repeat
+from curve_storage.clock import Clock
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX
+from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import FileCacheConfig
 
 _POLL_INTERVAL: Final = 2.0
 """Seconds between checks of the limits."""
 _EXTRA_FREE_FRACTION: Final = 0.01
 """Additional fraction of the disk to keep free, so that retained caches shrink before those in use."""
+
+_log = logs.get("volumehost")
 
 
 class RetainedCacheCollector:
@@ -34,11 +38,19 @@ class RetainedCacheCollector:
 
     async def run(self, clock: Clock) -> None:
         """Trim the caches periodically until the task is cancelled."""
-        while True:
+
+        async def trim_if_any() -> None:
             if retained.list_caches(self._directory):
-                with suppress(OSError):
-                    await asyncio.to_thread(self.trim, clock.wall())
-            await asyncio.sleep(seconds_to_next_tick(_POLL_INTERVAL, clock.monotonic()))
+                await asyncio.to_thread(self.trim, clock.wall())
+
+        await repeat(
+            "cache trimming",
+            trim_if_any,
+            interval=_POLL_INTERVAL,
+            aligned=True,
+            log=_log,
+            failure="failed to trim the caches of unmounted file systems; retrying",
+        )
 
     def trim(self, wall: float) -> None:
         """Delete files until the limits are met, starting with the oldest files of the oldest cache. Raises OSError."""

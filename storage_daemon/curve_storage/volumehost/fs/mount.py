@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, InUse
 from curve_storage.fs.client.cache import retained
@@ -209,12 +210,18 @@ class FileMount(SupervisedProcess):
             raise
 
     async def _tear_down_until_done(self) -> None:
-        while True:
-            try:
-                return await self._tear_down()
-            except (CurveError, OSError) as error:
-                self._log.warning("failed to clean up after an unmount; retrying", reason=str(error))
-                await asyncio.sleep(STOP_TIMEOUT)
+        async def tear_down() -> None:
+            await self._tear_down()
+            raise StopRepeating
+
+        await repeat(
+            "unmount cleanup",
+            tear_down,
+            subject=self.where,
+            interval=STOP_TIMEOUT,
+            log=self._log,
+            failure="failed to clean up after an unmount; retrying",
+        )
 
     async def _tear_down(self) -> None:
         """Remove every part of the mount, in an order in which no step waits for a process that has exited."""

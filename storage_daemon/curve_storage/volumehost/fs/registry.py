@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from curve_storage.aio.repeat import StopRepeating, repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -184,11 +185,16 @@ class MountRegistry:
 
         This retries until it succeeds. The maintenance worker then ends the mount's session at the metaservers.
         """
-        while True:
-            try:
-                await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=mount_id))
-                (self._config.mounts / f"{mount_id:016x}{UNRELEASED}").unlink(missing_ok=True)
-                return
-            except CurveError as error:
-                _log.warning("failed to tell the MDS that a file system was unmounted; retrying", reason=str(error))
-            await asyncio.sleep(_RETRY_INTERVAL)
+
+        async def release() -> None:
+            await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=mount_id))
+            (self._config.mounts / f"{mount_id:016x}{UNRELEASED}").unlink(missing_ok=True)
+            raise StopRepeating
+
+        await repeat(
+            "mount release",
+            release,
+            interval=_RETRY_INTERVAL,
+            log=_log,
+            failure="failed to tell the MDS that a file system was unmounted; retrying",
+        )

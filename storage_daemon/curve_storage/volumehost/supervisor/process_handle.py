@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from curve_storage.aio.repeat import note_progress
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.system import syscalls
@@ -262,6 +263,7 @@ class DataProcess:
                 interval_now = _POLL_INTERVAL * 5
             else:
                 interval_now = seconds_to_next_tick(interval, self._clock.monotonic())
+            note_progress()
             await asyncio.wait([self.exited], timeout=interval_now)
 
     def signal(self, number: signal.Signals) -> None:

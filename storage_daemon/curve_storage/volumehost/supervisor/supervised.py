@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
 from curve_storage.fuse.handshake import SessionParameters
@@ -297,7 +298,9 @@ class SupervisedProcess(ABC):
         clock = self._clock
         backoff = Backoff(0.1, 5.0)
         started_at = clock.monotonic()
-        while self._needs_process():
+
+        async def watch_and_replace() -> None:
+            nonlocal started_at
             process = self.process
             if process is not None and process.alive:
                 await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
@@ -306,7 +309,8 @@ class SupervisedProcess(ABC):
                 if self.is_host_stopping and process.was_terminated:
                     # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
                     self._log.info("data process was stopped together with the volume host", pid=process.pid)
-                    await asyncio.Event().wait()
+                    with idle():
+                        await asyncio.Event().wait()
                 if process.alive:
                     self._log.error(
                         "killed data process has not exited; starting its replacement anyway", pid=process.pid
@@ -329,6 +333,15 @@ class SupervisedProcess(ABC):
             except (CurveError, OSError) as error:
                 self._log.error("failed to start a data process; retrying", reason=str(error))
                 await asyncio.sleep(backoff.next())
+
+        await repeat(
+            "data process supervision",
+            watch_and_replace,
+            subject=self.where,
+            interval=0,
+            until=lambda: not self._needs_process(),
+            log=self._log,
+        )
 
     async def _take_over(self) -> None:
         """Start a replacement data process on the FUSE connection that the keeper process has held open."""

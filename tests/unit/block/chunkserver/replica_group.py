@@ -125,9 +125,7 @@ class Group:
     def relief(self, node: int = 1, **keys: Any) -> DeferredWriteDrainer:
         copysets: Any = SimpleNamespace(by_group={self.parts.GROUP: self.machines[node]})
         repairer = Repairer(node, self.replicas, sleep=self.sleep)
-        return DeferredWriteDrainer(
-            copysets, repairer, self.disks[node].monitor, ManualClock(), sleep=self.sleep, **keys
-        )
+        return DeferredWriteDrainer(copysets, repairer, self.disks[node].monitor, ManualClock(), **keys)
 
     def read(self, chunk: int, first: int, count: int) -> Awaitable[Any]:
         return verified_read.read(self.mine, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, self.repairer)

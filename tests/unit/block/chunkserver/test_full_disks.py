@@ -332,21 +332,14 @@ async def test_deferred_writes_set_disk_state_to_full(
         patch.setattr(os, "pwrite", refuse)
         apply(machine, parts.write(1, 0, block(1), 1))
 
-        async def once(_: float) -> None:
-            raise asyncio.CancelledError
-
         copysets: Any = SimpleNamespace(by_group={parts.GROUP: machine})
-        relief = DeferredWriteDrainer(
-            copysets, Repairer(1, Nobody(), sleep=instantly), disk.monitor, ManualClock(), sleep=once
-        )
-        with pytest.raises(asyncio.CancelledError):
-            await relief.run()
+        relief = DeferredWriteDrainer(copysets, Repairer(1, Nobody(), sleep=instantly), disk.monitor, ManualClock())
+        await relief.drain_and_resume()
         assert disk.monitor.state() == (
             mds_pb2.DISK_STATE_FULL,
             "acknowledged writes of 1 copysets wait for space",
         )
-    with pytest.raises(asyncio.CancelledError):
-        await relief.run()
+    await relief.drain_and_resume()
     assert disk.monitor.state()[0] == mds_pb2.DISK_STATE_NORMAL and not machine.has_deferred_writes
 
 

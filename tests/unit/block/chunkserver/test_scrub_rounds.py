@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -36,25 +35,16 @@ class Chunks:
 
 
 async def rounds(copysets: dict[int, Any], count: int, after: Callable[[scrub.Scrubber, int], None]) -> None:
-    done = 0
-
-    async def sleep(_seconds: float) -> None:
-        nonlocal done
-        done += 1
-        after(scrubber, done)
-        if done == count:
-            raise asyncio.CancelledError
-
     scrubber = scrub.Scrubber(
         SimpleNamespace(by_group=copysets, groups_with_bad_blocks=set),  # type: ignore[arg-type]
         Repairer(1, None),  # type: ignore[arg-type]
         SimpleNamespace(),  # type: ignore[arg-type]
         ScrubConfig(interval=1e9),
         ManualClock(),
-        sleep=sleep,
     )
-    with pytest.raises(asyncio.CancelledError):
-        await scrubber.run()
+    for done in range(1, count + 1):
+        await scrubber.scrub_due()
+        after(scrubber, done)
 
 
 async def test_chunks_are_listed_once_per_time_slot() -> None:
@@ -97,17 +87,12 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     events: list[str] = []
 
     async def sleep(seconds: float) -> None:
-        if "round" not in events:
-            events.append("round")
-            clock.advance(1001)
-        elif "removed" not in events:
+        if "removed" not in events:
             assert len(copyset.chunks) == 2, "between two chunks"
             events.append("removed")
             await disk.copysets.remove(parts.GROUP, host)
             if made_anew:
                 assert disk.copysets.create(parts.GROUP, voters, host)
-        elif seconds == scrub._POLL_INTERVAL:
-            raise asyncio.CancelledError
 
     scrubber = scrub.Scrubber(
         disk.copysets,
@@ -117,9 +102,11 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
         clock,
         sleep=sleep,
     )
-    with pytest.raises(asyncio.CancelledError):
-        await scrubber.run()
-    assert events == ["round", "removed"] and disk.failures == []
+    await scrubber.scrub_due()
+    assert not events
+    clock.advance(1001)
+    await scrubber.scrub_due()
+    assert events == ["removed"] and disk.failures == []
     assert await copyset.checkpoint() == 2 and not await copyset.repair_meta()
     copyset.chunks.missing_chunks.add(9)
     with pytest.raises(Unavailable, match="removed"):

@@ -42,7 +42,7 @@ from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
-from curve_storage.errors import ConfigError, CurveError, NoSpace
+from curve_storage.errors import ConfigError, CurveError, Internal, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.system import headroom
 from curve_storage.system.atomic_file import fsync_directory
@@ -464,6 +464,9 @@ class ChunkPool:
             self._on_failed(disk_failed(error, Path(error.filename or self._root)))
         except CurveError as error:
             self._on_failed(error)
+        except Exception as error:
+            # Without this thread, writes to new chunks would wait for ever. A restart rebuilds the pool's state.
+            self._on_failed(Internal(f"the preparation of chunk files failed: {error!r}", todo="Report this bug"))
 
     def _try_step(self) -> bool:
         try:

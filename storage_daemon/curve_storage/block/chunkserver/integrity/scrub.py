@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.block.chunkserver.config import ScrubConfig
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -20,7 +21,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.repair import MAX_FETCH_BLOCKS, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import read_checked
-from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DiskFailed, StoreReadOnly, Unavailable
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE
@@ -87,27 +88,30 @@ class Scrubber:
 
     async def run(self) -> None:
         """Verify stored chunks against their checksums on schedule and repair any damage, until cancelled."""
-        while True:
-            try:
-                slot = self._slot()
-                if self._config.enabled and self._due(0, [META], slot):
-                    self._check_small_files()
-                self._verified_slot[0] = slot
-                suspect = self._copysets.groups_with_bad_blocks().union(self._repairer.unrepairable)
-                for copyset in list(self._copysets.by_group.values()):
-                    if self._is_up_to_date(copyset, slot) and copyset.group not in suspect:
-                        continue
-                    try:
-                        await self.scrub_copyset(copyset)
-                    except Unavailable:
-                        # The replica was removed in the meantime.
-                        continue
-                if self._config.enabled:
-                    _completed.set(self._clock.wall())
-            except DiskFailed as error:
-                self._disk.failed(error)
-            self._prune_state()
-            await self._sleep(seconds_to_next_tick(_POLL_INTERVAL, self._clock.monotonic()))
+        await repeat("scrub", self.scrub_due, interval=_POLL_INTERVAL, aligned=True, log=log)
+
+    async def scrub_due(self) -> None:
+        """Scrub the copysets that have chunks whose time has come, or that are known to have damage."""
+        try:
+            slot = self._slot()
+            if self._config.enabled and self._due(0, [META], slot):
+                self._check_small_files()
+            self._verified_slot[0] = slot
+            suspect = self._copysets.groups_with_bad_blocks().union(self._repairer.unrepairable)
+            for copyset in list(self._copysets.by_group.values()):
+                if self._is_up_to_date(copyset, slot) and copyset.group not in suspect:
+                    continue
+                try:
+                    await self.scrub_copyset(copyset)
+                except Unavailable:
+                    # The replica was removed in the meantime.
+                    continue
+            if self._config.enabled:
+                _completed.set(self._clock.wall())
+        except DiskFailed as error:
+            # This stops the server, which must not acknowledge writes on a disk that has failed.
+            self._disk.failed(error)
+        self._prune_state()
 
     def _is_up_to_date(self, copyset: Copyset, slot: int) -> bool:
         return not copyset.chunks.missing_chunks and (
@@ -205,8 +209,10 @@ class Scrubber:
             if data is not None and bad:
                 await self._repair(copyset, chunk_id, bad)
             _scrubbed.inc(length)
+            note_progress()
             await self._sleep(max(0.0, started + length / self._config.bandwidth - self._clock.monotonic()))
         _chunks.inc()
+        note_progress()
         if cold and chunk is not None and not chunk.dirty and not chunk.stale:
             # Only the scrub has used this chunk, so it should not stay in the page cache.
             chunk.drop_page_cache()

@@ -10,13 +10,14 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.block.chunkserver.copyset.layer_commands import move_header
 from curve_storage.block.chunkserver.copyset.layer_table import Move
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import lowest
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, prefetch_bases, read_places
 from curve_storage.block.chunkserver.integrity.repair import Repairer
-from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.clock import Clock
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import Aborted, Corruption, CurveError, DiskFailed, NoSpace, StoreReadOnly
 from curve_storage.telemetry import logs, metrics
@@ -91,10 +92,11 @@ class Compactor:
 
     async def run(self) -> None:
         """Merge the data of deleted snapshots and flatten clones in this server's copysets, until cancelled."""
-        while True:
-            while await self.compact_once():
-                pass
-            await asyncio.sleep(seconds_to_next_tick(_POLL_INTERVAL, self._clock.monotonic()))
+        await repeat("chunk compaction", self._compact_all, interval=_POLL_INTERVAL, aligned=True, log=log)
+
+    async def _compact_all(self) -> None:
+        while await self.compact_once():
+            note_progress()
 
     async def compact_once(self) -> bool:
         """Merge or flatten one chunk in each copyset that this server leads, and return whether there was progress."""
@@ -139,6 +141,7 @@ class Compactor:
                 raise Aborted("compaction was interrupted by a change of leader", where=f"chunk {chunk}")
             await self._host.propose(copyset.group, move_header(move), payload)
             moved = True
+            note_progress()
             _moved.labels("merge" if move.source else "flatten").inc(len(payload))
             await asyncio.sleep(max(0.0, started + len(payload) / self._bandwidth - self._clock.monotonic()))
         copyset.layers.candidates.pop(chunk, None)

@@ -13,14 +13,15 @@ also resume periodically during a pass.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.repair import Repairer
-from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -47,7 +48,6 @@ class DeferredWriteDrainer:
         repairer: Repairer,
         disk: DiskMonitor,
         clock: Clock,
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         pause: Callable[[int, bool], None] = lambda _group, _paused: None,
     ) -> None:
         """Create the drainer. `pause(group, paused)` stops or resumes the applying of a Raft group's entries."""
@@ -55,7 +55,6 @@ class DeferredWriteDrainer:
         self._repairer = repairer
         self._disk = disk
         self._clock = clock
-        self._sleep = sleep
         self._pause = pause
         self._paused: set[int] = set()
         self._pause_threshold = DEFER_BUDGET
@@ -82,16 +81,18 @@ class DeferredWriteDrainer:
 
     async def run(self) -> None:
         """Retry the writes that wait for disk space every second, until cancelled."""
-        while True:
-            drain = asyncio.ensure_future(self.drain_all())
-            try:
-                while not drain.done():
-                    await asyncio.wait([drain], timeout=_MAX_PAUSE_SECONDS)
-                    self.resume_all()
-                drain.result()
-            finally:
-                drain.cancel()
-            await self._sleep(seconds_to_next_tick(_INTERVAL, self._clock.monotonic()))
+        await repeat("deferred writes", self.drain_and_resume, interval=_INTERVAL, aligned=True, log=log)
+
+    async def drain_and_resume(self) -> None:
+        """Call `drain_all`, and resume the paused Raft groups at intervals meanwhile and when it has ended."""
+        drain = asyncio.ensure_future(self.drain_all())
+        try:
+            while not drain.done():
+                await asyncio.wait([drain], timeout=_MAX_PAUSE_SECONDS)
+                self.resume_all()
+            drain.result()
+        finally:
+            drain.cancel()
 
     async def drain_all(self) -> None:
         """Write out or discard, in every copyset, the committed writes that wait in memory for disk space."""
@@ -124,6 +125,7 @@ class DeferredWriteDrainer:
                     for chunk in chunks[start : start + _MAX_CONCURRENT_CHUNKS]
                 ]
             )
+            note_progress()
 
     async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, replacements: int) -> None:
         """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data.

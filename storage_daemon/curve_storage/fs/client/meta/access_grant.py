@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
+from curve_storage.errors import FailedPrecondition, Fenced, NotFound, Unavailable
 from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.store_table import StoreTable
@@ -17,6 +17,7 @@ from curve_storage.objectstore.location import open_store, server_of
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.syscalls import disable_core_dumps
+from curve_storage.telemetry import logs
 from curve_storage.wire.channel import ChannelPool
 
 _MIN_RENEW_INTERVAL = 0.1
@@ -26,6 +27,8 @@ _MAX_RENEW_INTERVAL = 10.0
 
 Renewals are also how a mount learns that it was released, and how the MDS knows that the mount's node is alive.
 """
+
+_log = logs.get("files")
 
 
 class AccessGrant:
@@ -145,9 +148,11 @@ class AccessGrant:
 
     async def run_renewals(self) -> None:
         """Renew the token periodically until cancelled. While the MDS is unavailable, the old token stays in use."""
-        while True:
-            await asyncio.sleep(self._interval)
-            try:
-                await self.renew_or_reopen(self.generation)
-            except CurveError:
-                continue
+        await repeat(
+            "file system token",
+            lambda: self.renew_or_reopen(self.generation),
+            interval=lambda: self._interval,
+            pause_first=True,
+            log=_log,
+            failure="failed to renew the token of a file system; it will be retried",
+        )

@@ -6,9 +6,13 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
+from curve_storage.aio.repeat import EVERY_ERROR, repeat
 from curve_storage.aio.tasks import TaskSet
+from curve_storage.telemetry import logs
 
 _POLL_SECONDS: Final = 1.0
+
+_log = logs.get("files")
 
 
 async def run_for_each_partition(
@@ -20,14 +24,17 @@ async def run_for_each_partition(
     """
     tasks = TaskSet()
     started: dict[int, asyncio.Task[None]] = {}
+
+    async def start_missing() -> None:
+        for task in started.values():
+            if task.done():
+                task.result()
+        for partition in list_partitions():
+            if partition not in started:
+                started[partition] = tasks.spawn(work(partition))
+
     try:
-        while True:
-            for partition in list_partitions():
-                if partition not in started:
-                    started[partition] = tasks.spawn(work(partition))
-            await asyncio.sleep(_POLL_SECONDS)
-            for task in started.values():
-                if task.done():
-                    task.result()
+        # The tasks survive errors themselves. One that fails anyway has lost its session, which the caller must learn.
+        await repeat("partition tasks", start_missing, interval=_POLL_SECONDS, fatal=EVERY_ERROR, log=_log)
     finally:
         await tasks.cancel_and_wait()
