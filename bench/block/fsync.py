@@ -18,6 +18,7 @@ from pathlib import Path
 from bench.harness import output
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB
 from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
@@ -30,7 +31,9 @@ async def fence(cluster: BenchmarkCluster, path: str) -> None:
     client = MdsClient(layout.mds_addresses, tls=layout.tls)
     volume = mds.VolumeRef(path=path)
     try:
-        await client.namespace.AttachVolume(mds.AttachVolumeRequest(volume=volume, node="other", force=True))
+        await client.namespace.AttachVolume(
+            mds.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node("other"), force=True)
+        )
         await client.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=volume))
     finally:
         await client.close()

@@ -18,6 +18,7 @@ from curve_storage.errors import CurveError
 from curve_storage.mds.state import records
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.model.feature_level import LEVEL
+from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, TiB
@@ -86,7 +87,8 @@ class GeneratedCluster:
         for volume, numbers in self.segments.items():
             yield records.EntryRecord(
                 id=volume, parent=records.ROOT_ID, name=f"pvc-{volume:036}", size=len(numbers) * SEGMENT_SIZE,
-                pool="default", generation=1, attached_node=f"node-{volume % 500}" * (volume in self.attached),
+                pool="default", generation=1,
+                holder=NodeHolder(f"node-{volume % 500}") if volume in self.attached else None,
                 labels={"namespace": "production", "claim": f"data-{volume}"},
             )  # fmt: skip
             if volume in self.attached:

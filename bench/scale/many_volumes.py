@@ -18,6 +18,7 @@ from bench.scale.report import Report
 from curve_storage.client.cluster import Cluster
 from curve_storage.playground.layout import NODE
 from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import GiB, KiB, MiB, parse_size
 from curve_storage.volumehost.metrics import anonymous_memory
@@ -39,7 +40,7 @@ async def attach(host_socket: Path, path: str, cluster: Cluster) -> volumehost_p
     """Create a volume and attach it as a loop device, with the calls that the CSI driver makes."""
     namespace = cluster.mds.namespace
     await namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=TIMEOUT)
-    request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node=NODE)
+    request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), holder=holder_messages.for_node(NODE))
     granted = await namespace.AttachVolume(request, timeout=TIMEOUT)
     wanted = volumehost_pb2.AttachRequest(
         volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=volumehost_pb2.BACKEND_LOOP

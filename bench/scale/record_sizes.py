@@ -20,6 +20,7 @@ from curve_storage.mds.state.records import (
     encode,
     pack_ids,
 )
+from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB, TiB
 from testkit.mds.fake_cluster import resident
@@ -42,7 +43,7 @@ def record_bytes() -> dict[str, int]:
     volume = EntryRecord(
         id=number, parent=40_000, name=f"pvc-{uuid.UUID(int=rng.getrandbits(128))}", owner="csi", size=100 * GiB,
         created_ms=1_800_000_000_000, pool="default", epoch=3, fenced_epoch=3, generation=2,
-        attached_node="worker-0123", labels={"namespace": "production", "claim": "data-postgres-0"},
+        holder=NodeHolder("worker-0123"), labels={"namespace": "production", "claim": "data-postgres-0"},
     )  # fmt: skip
     session = SessionRecord(
         id=f"{rng.getrandbits(128):032x}", volume=number, write=True, epoch=3, generation=2,

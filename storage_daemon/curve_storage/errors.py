@@ -188,13 +188,15 @@ class NotLeader(Unavailable):
     """The request reached a member that is not the leader.
 
     `leader` identifies the current leader by member ID (data plane) or address (control plane). It is empty if unknown.
+    An object server names the active one by its address, and sets `leader_nonce` to identify the process there.
     """
 
     code = "not_leader"
 
-    def __init__(self, what: str, *, leader: str = "", where: str = "", todo: str = "") -> None:
+    def __init__(self, what: str, *, leader: str = "", leader_nonce: str = "", where: str = "", todo: str = "") -> None:
         super().__init__(what, where=where, todo=todo)
         self.leader = leader
+        self.leader_nonce = leader_nonce
 
 
 class StoreReadOnly(Unavailable):

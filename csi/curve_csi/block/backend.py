@@ -15,6 +15,7 @@ from curve_storage.model import volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
 from curve_storage.units import format_size
@@ -154,17 +155,25 @@ class BlockBackend:
     ) -> mds.AttachVolumeReply:
         return await self.client.namespace.AttachVolume(
             mds.AttachVolumeRequest(
-                volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self.driver, sharing=sharing
+                volume=mds.VolumeRef(id=volume.id),
+                holder=holder_messages.for_node(node),
+                read_only=read_only,
+                by=self.driver,
+                sharing=sharing,
             ),
             timeout=MDS_TIMEOUT,
         )
 
     async def release(self, csi_id: str, node: str) -> None:
-        """Release a volume from a node. This also succeeds if the volume is unknown or not attached to that node."""
+        """Release a volume from a node, or from any if `node` is empty.
+
+        This also succeeds if the volume is unknown or not attached to that node.
+        """
+        holder = holder_messages.for_node(node) if node else None
         try:
             volume = await self.get(csi_id)
             await self.client.namespace.ReleaseVolume(
-                mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node), timeout=MDS_TIMEOUT
+                mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), holder=holder), timeout=MDS_TIMEOUT
             )
         except NotFound:
             return

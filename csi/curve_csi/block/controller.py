@@ -35,6 +35,7 @@ from curve_storage.errors import (
 from curve_storage.model import volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
 
 EPOCH = "epoch"
 PATH = "path"
@@ -51,10 +52,6 @@ _SHARING = {
     parameters.AUTOMATIC: mds.SHARING_AUTOMATIC,
     parameters.EXPLICIT: mds.SHARING_EXPLICIT,
 }
-
-
-def _published_nodes(volume: mds.Volume) -> list[str]:
-    return [each.node for each in volume.shared] or ([volume.attached_node] if volume.attached_node else [])
 
 
 def _check_properties(volume: mds.Volume, attributes: Mapping[str, str]) -> None:
@@ -194,7 +191,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
             if not await self._nodes.exists(request.node_id):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             placement.check_attachment(volume, request.node_id, capability)
-            if volume.attached_node == request.node_id and volume.read_only_attach != read_only:
+            is_attached_here = volume.holder == holder_messages.for_node(request.node_id)
+            if is_attached_here and volume.read_only_attach != read_only:
                 raise AlreadyExists(
                     f"the volume is already attached to node {request.node_id} "
                     f"{'read-only' if volume.read_only_attach else 'for writing'}",
@@ -260,7 +258,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         reply = csi.ListVolumesResponse(next_token=token)
         for volume in volumes:
             status = csi.ListVolumesResponse.VolumeStatus(
-                published_node_ids=_published_nodes(volume),
+                published_node_ids=holder_messages.list_nodes(volume),
                 volume_condition=health.condition_of(volume).to_csi(),
             )
             reply.entries.append(csi.ListVolumesResponse.Entry(volume=await self._to_csi(volume), status=status))
@@ -280,7 +278,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         return csi.ControllerGetVolumeResponse(
             volume=await self._to_csi(volume),
             status=csi.ControllerGetVolumeResponse.VolumeStatus(
-                published_node_ids=_published_nodes(volume),
+                published_node_ids=holder_messages.list_nodes(volume),
                 volume_condition=condition.to_csi(),
             ),
         )

@@ -66,7 +66,7 @@ class DeadMountRecovery:
         mounted = {each.filesystem for each in node.mounts}
         # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
         # until that file system is adopted.
-        found = {each.filesystem for each in inventory.nodes.get("", mds.HoldingNode()).mounts}
+        found = {each.filesystem for each in inventory.unclaimed_mounts}
         missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted
         doubtful = missing if "" in found else missing & found
         refused = False

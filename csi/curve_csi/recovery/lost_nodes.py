@@ -75,7 +75,7 @@ class LostNodeRecovery:
         self._known_nodes.update(filter(self._kubelets.version, inventory.nodes))
         for name in sorted(inventory.nodes, key=lambda name: self._due.get(name, 0.0)):
             waits = name in self._tasks or now < self._due.get(name, now) or len(self._tasks) >= MAX_CONCURRENT_NODES
-            if name and inventory.nodes[name].silent_ms >= 1000 * self._after and not waits:
+            if inventory.nodes[name].silent_ms >= 1000 * self._after and not waits:
                 self._tasks[name] = asyncio.create_task(self._run_recovery(inventory, inventory.nodes[name]))
 
     def seconds_until_suspect(self, inventory: NodeInventory) -> float:

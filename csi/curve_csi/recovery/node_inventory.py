@@ -18,11 +18,13 @@ ONLY_UNOPENED = 86400.0
 class NodeInventory:
     """The volumes attached to each node and its file system mounts, according to the MDS.
 
-    `cluster` is the storage cluster's ID, and `nodes` is keyed by node name.
+    `cluster` is the storage cluster's ID, and `nodes` is keyed by node name. `unclaimed_mounts` are those that a
+    restore of the metadata has found, and whose nodes are not known yet.
     """
 
     cluster: str
     nodes: dict[str, mds.HoldingNode]
+    unclaimed_mounts: tuple[mds.HeldMount, ...]
 
     def handle(self, volume: mds.HeldVolume) -> str:
         """Return the CSI volume handle by which Kubernetes knows a volume."""
@@ -36,4 +38,4 @@ async def fetch_inventory(cluster: Cluster, silent: float) -> NodeInventory:
     listed.
     """
     reply = await cluster.mds.admin.ListNodes(mds.ListNodesRequest(silent_ms=int(silent * 1000)), timeout=MDS_TIMEOUT)
-    return NodeInventory(reply.cluster_id, {node.name: node for node in reply.nodes})
+    return NodeInventory(reply.cluster_id, {node.name: node for node in reply.nodes}, tuple(reply.unclaimed_mounts))

@@ -6,6 +6,7 @@ from curve_csi.recovery import node_inventory
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
 
 
 class OrphanedAttachmentRecovery:
@@ -51,7 +52,9 @@ class OrphanedAttachmentRecovery:
             if any(volume.id in pod.volumes for pod in await objects.pods_on(node.name, inventory.cluster)):
                 continue
             if await objects.attachment(handle, node.name) is None:
-                request = mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node.name)
+                request = mds.ReleaseVolumeRequest(
+                    volume=mds.VolumeRef(id=volume.id), holder=holder_messages.for_node(node.name)
+                )
                 await self._cluster.mds.namespace.ReleaseVolume(request, timeout=node_inventory.MDS_TIMEOUT)
                 await objects.record_event(
                     node.name,

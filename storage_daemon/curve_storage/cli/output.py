@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any
 
+import msgspec
 import yaml
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
@@ -18,6 +19,8 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.units import format_size
 
 
@@ -61,6 +64,9 @@ def _value(field: Any, value: Any) -> Any:
 
 
 def _single(field: Any, value: Any) -> Any:
+    if isinstance(value, mds_pb2.Holder):
+        # Show only the fields that its kind has, or None if there is no holder.
+        return msgspec.to_builtins(holder_messages.decode(value))
     if field.message_type is not None:
         return message_to_dict(value)
     if field.enum_type is not None:

@@ -18,6 +18,7 @@ from curve_storage.diagnosis.protection import VERDICTS, find_listing_gap, list_
 from curve_storage.diagnosis.replications import list_replications
 from curve_storage.diagnosis.report import CLAIM, CLUSTER, INFO, SEVERITIES, Explanation, Impact, Load
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+from curve_storage.model.holder import ObjectServerHolder
 
 PAGE_SIZE = 50
 BUSIEST_CLAIMS = 5
@@ -108,6 +109,11 @@ def _sum(state: ClusterState, metric: str, **labels: str) -> float | None:
     return sum(values) if values else None
 
 
+def _is_in_use(volume: Volume) -> bool:
+    """Return whether a volume serves workloads, on a node or through an object server."""
+    return bool(volume.nodes) or isinstance(volume.holder, ObjectServerHolder)
+
+
 def _list_claims(view: View, volumes: Sequence[Volume]) -> list[ClaimRow]:
     # The findings are sorted worst first, so in reverse order the worst of each claim is stored last.
     worst = {name: each.severity for each in reversed(view.findings) if each.severity != INFO for name in each.claims}
@@ -115,7 +121,7 @@ def _list_claims(view: View, volumes: Sequence[Volume]) -> list[ClaimRow]:
     for volume in volumes:
         if not volume.path:
             use = "pending"
-        elif volume.nodes:
+        elif _is_in_use(volume):
             use = "in use"
         else:
             use = "unused"
@@ -139,7 +145,7 @@ def _overview(view: View, query: Query) -> Data:
         "findings": _paginate([each for each in others if each.scope == CLUSTER], query),
         "claim_findings": _paginate([each for each in others if each.scope == CLAIM], query, "claim_page"),
         "claims": len(rows),
-        "claims_in_use": sum(1 for volume in state.volumes if volume.nodes),
+        "claims_in_use": sum(1 for volume in state.volumes if _is_in_use(volume)),
         "provisioned": sum(volume.size for volume in state.volumes if volume.path),
         "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],
         "load": view.rates.total if view.rates.seconds else None,
@@ -220,7 +226,11 @@ def _filesystems(view: View, query: Query) -> Data:
                 "stored": _sum(state, "curve_fs_data_bytes", filesystem=each.name),
                 "free": _sum(state, "curve_fs_store_free_bytes", filesystem=each.name),
                 "unsent": _sum(state, "curve_fs_unsent_bytes", filesystem=each.name),
-                "loads": {mount.node: view.rates.mounts.get(f"{each.name}@{mount.node}") for mount in each.mounts},
+                "loads": {
+                    mount.node: view.rates.mounts.get(f"{each.name}@{mount.node}")
+                    for mount in each.mounts
+                    if mount.node
+                },
                 "quotas": _paginate(quotas, query, f"quotas{each.id}"),
             }
         )

@@ -100,7 +100,7 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
             if not locations[each.name].isdisjoint(locations.get(store.store.partition(".")[0], ())):
                 bits |= int.from_bytes(store.placement, "little")
         placement = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
-        nodes = sorted({mount.node for mount in each.mounts})
+        nodes = sorted({mount.node for mount in each.mounts if mount.node})
         found[f"{each.name}/"] = Volume(
             path=f"{each.name}/", kind=FILE, shared=True, nodes=nodes, placement=placement, encrypted=each.encrypted
         )

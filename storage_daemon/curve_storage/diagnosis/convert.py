@@ -6,11 +6,11 @@ from typing import Final
 
 from curve_storage.diagnosis import model
 from curve_storage.fs.protocol.store_table import StoreTable
-from curve_storage.model import standby
 from curve_storage.model.pool_names import machine_of
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.telemetry.claims import claim_of
 
 _SILENT_STATES: Final = {pb.ONLINE_STATE_UNSTABLE: "unstable", pb.ONLINE_STATE_OFFLINE: "offline"}
@@ -103,11 +103,8 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
         size=item.size,
         allocated=item.space.allocated if item.space.measured else None,
         held=item.space.held if item.space.measured else None,
-        nodes=sorted(
-            node
-            for node in {item.attached_node, *(each.node for each in item.shared)}
-            if node and not standby.is_holder(node)
-        ),
+        nodes=holder_messages.list_nodes(item),
+        holder=holder_messages.decode(item.holder),
         shared=bool(item.shared),
         iops_limit=item.throttle.iops,
         bandwidth_limit=item.throttle.bytes_per_second,

@@ -128,9 +128,8 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
         size += f", {volume.restored_percent}% restored from its backup"
     listing = "volumes" if volume.kind == BLOCK else "filesystems"
     yield link("volume", volume.path + size, listing, is_known=bool(volume.path))
-    yield link("attachment", format_names(volume.nodes) or "not in use", "attachments", listing)
-    # An object server uses its volume directly, without a volume host.
-    if volume.nodes and not volume.store:
+    yield link("attachment", format_names(volume.nodes) or volume.other_holder or "not in use", "attachments", listing)
+    if volume.nodes:
         yield link("data process", "running", is_known=_find_reporting_nodes(state, volume) >= set(volume.nodes))
     replicas = f"{volume.healthy_replicas} of {volume.replicas} are healthy" if volume.replicas else "no data yet"
     redundancy = link("replicas", replicas, "replica_sets", "disks", is_known=not state.replica_doubt)

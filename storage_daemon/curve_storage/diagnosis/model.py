@@ -13,6 +13,7 @@ from msgspec import Struct
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.samples import Scrape, Series
 from curve_storage.model.health_codes import NOT_EVALUATED
+from curve_storage.model.holder import Holder, describe_holder, get_node_name
 
 BLOCK: Final = "block"
 FILE: Final = "file"
@@ -126,6 +127,7 @@ class Volume(Struct, kw_only=True):
         allocated: The bytes that the cluster stores for its current contents, or None.
         held: The bytes that the cluster stores only for its snapshots, or None.
         nodes: The nodes on which it is attached or mounted.
+        holder: The node or component that may write to a block volume, if any.
         healthy_replicas: The fewest healthy replicas of any of its data, or None if it has none or that is unknown.
         placement: A little-endian bitmap of the `ClusterState.replica_sets` on which it depends.
         store: If an object server keeps its objects in this volume, the name of that store.
@@ -146,6 +148,7 @@ class Volume(Struct, kw_only=True):
     allocated: int | None = None
     held: int | None = None
     nodes: list[str] = []
+    holder: Holder | None = None
     pods: list[str] = []
     shared: bool = False
     encrypted: bool = False
@@ -171,13 +174,18 @@ class Volume(Struct, kw_only=True):
         """The name of its file system, or "" for a block volume."""
         return self.path.partition("/")[0]
 
+    @property
+    def other_holder(self) -> str:
+        """A description of its holder if that is not a node, such as "replication shop". Otherwise it is empty."""
+        return "" if self.holder is None or get_node_name(self.holder) else describe_holder(self.holder)
+
     def belongs_to(self, namespaces: Collection[str]) -> bool:
         """Return whether it has a claim in one of these namespaces."""
         return bool(self.claim) and self.namespace in namespaces
 
 
 class Mount(Struct, kw_only=True):
-    """A mount of a file system."""
+    """A mount of a file system. After a restore of the metadata, `node` is empty until it contacts the MDS."""
 
     node: str
     path: str

@@ -22,9 +22,10 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import StoreSpace, copy_if_small
-from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectPart, ObjectRequest, address_of, encode
+from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectPart, ObjectRequest, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
@@ -58,7 +59,7 @@ class ObjectServerClient:
         self._channels = channels
         self._renew = renew
         self._timeout = TIMEOUT
-        self._holder = ""
+        self._holder: ObjectServerHolder | None = None
         self._suspect_holder = False
         self._relay_until = 0.0
         self._connecting = asyncio.Lock()
@@ -121,17 +122,17 @@ class ObjectServerClient:
         self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
         """Send a request to the active object server, following redirects, and return the reply's payload."""
-        if self._holder and not self._channels.channel(address_of(self._holder)).connected:
+        if self._holder and not self._channels.channel(self._holder.address).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.
             gone = self._holder
-            self._holder = ""
-            await self._channels.drop(address_of(gone))
+            self._holder = None
+            await self._channels.drop(gone.address)
         holder = self._holder
         hops = _MAX_HOPS
         redirected = False
         while True:
-            address = address_of(holder) or self._address
+            address = holder.address if holder else self._address
             hops = hops - 1
             if self._suspect_holder and not holder:
                 await self._connect_to_service()
@@ -156,8 +157,8 @@ class ObjectServerClient:
                     await self._drop_connection(holder, channel)
                 if not hops:
                     raise
-                holder = error.leader
-                redirected = bool(error.leader)
+                holder = protocol.get_redirect_target(error)
+                redirected = holder is not None
             except (Unavailable, DeadlineExceeded) as error:
                 # The server itself returned this error, so the connection works.
                 if error.where != address:
@@ -174,7 +175,7 @@ class ObjectServerClient:
                     await self._drop_connection(holder, channel)
                 if timed_out or not hops or not (holder or connected):
                     raise
-                holder = ""
+                holder = None
                 redirected = False
             else:
                 self._holder = holder
@@ -205,7 +206,7 @@ class ObjectServerClient:
                     return
             self._next_search = loop.time() + TIMEOUT
 
-    async def _drop_connection(self, holder: str, channel: Channel) -> None:
+    async def _drop_connection(self, holder: ObjectServerHolder | None, channel: Channel) -> None:
         if self._holder == holder:
-            self._holder = ""
+            self._holder = None
         await self._channels.drop(channel.address, channel)

@@ -7,6 +7,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from curve_storage.errors import InvalidArgument, NotLeader
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore.api import StoreSpace
 from curve_storage.units import MAX_OBJECT_SIZE
 from curve_storage.wire import frame
@@ -24,15 +26,15 @@ LIST: Final = 85
 PROBE: Final = 86
 """Ask an object server whether it is the active one (the holder) for its volume, and can reach that volume.
 
-Other servers of the volume send it, with the expected holder's name as metadata. The reply's payload is the list of
-volume offsets that the holder cannot reach, which is normally empty.
+Other servers of the volume send it, with the expected `ObjectServerHolder` as metadata. The reply's payload is the list
+of volume offsets that the holder cannot reach, which is normally empty.
 """
 RELIEVE: Final = 87
-"""Ask a standby to take the volume over from an active server that is stopping, whose name is the metadata."""
+"""Ask a standby to take the volume over from an active server that is stopping, which the metadata names."""
 PING: Final = 88
 """Test the connection. Every object server replies immediately."""
 SUPERSEDED: Final = 89
-"""Notify the formerly active server, whose name is the metadata, that another server has taken the volume."""
+"""Notify the formerly active server, which the metadata names, that another server has taken the volume."""
 SPACE: Final = 90
 """Ask for the store's capacity and free space. The reply's payload is a `StoreSpace`."""
 TICKETS: Final = 91
@@ -46,7 +48,6 @@ MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
 MAX_TICKET_NAMES: Final = 16
 """The maximum number of names in one TICKETS request."""
-_HOLDER_PREFIX: Final = "objects@"
 
 for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE, TICKETS):
     frame.declare(_kind, payload=MAX_OBJECT_SIZE)
@@ -59,7 +60,7 @@ class ObjectRequest(msgspec.Struct, array_like=True):
 
     Attributes:
         checksum: The CRC-32C of a PUT's payload.
-        holder: The name of the active server, if the request is sent to its address after a NotLeader redirect.
+        holder: The active server, if the request is sent to its address after a NotLeader redirect.
         suspect_holder: Whether the client suspects that the active server has failed, because the last request got no
             reply or the named server did not serve it.
         relay: Whether a standby should forward the request, because the client cannot reach the active server.
@@ -70,7 +71,7 @@ class ObjectRequest(msgspec.Struct, array_like=True):
     offset: Annotated[int, Meta(ge=0, le=MAX_OBJECT_SIZE)] = 0
     length: Annotated[int, Meta(ge=0, le=MAX_OBJECT_SIZE)] = 0
     checksum: int = 0
-    holder: str = ""
+    holder: ObjectServerHolder | None = None
     suspect_holder: bool = False
     relay: bool = False
 
@@ -83,14 +84,17 @@ class ObjectPart(msgspec.Struct, array_like=True):
     ticket: bytes
 
 
-def holder_name(address: str, nonce: str) -> str:
-    """Return the name that identifies a server process at the MDS and in redirects. `nonce` is unique per process."""
-    return f"{_HOLDER_PREFIX}{address}/{nonce}"
+def get_redirect_target(error: NotLeader) -> ObjectServerHolder | None:
+    """Return the active server to which an object server's error redirects the client, or None if it names none."""
+    return ObjectServerHolder(error.leader, error.leader_nonce) if error.leader else None
 
 
-def address_of(holder: str) -> str:
-    """Return the host:port in a name that `holder_name` has built, or an empty string for any other node name."""
-    return holder.removeprefix(_HOLDER_PREFIX).partition("/")[0] if holder.startswith(_HOLDER_PREFIX) else ""
+def decode_holder(meta: bytes) -> ObjectServerHolder:
+    """Decode the metadata of a PROBE, RELIEVE or SUPERSEDED request. Raise InvalidArgument if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(meta, type=ObjectServerHolder)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"the failover request does not name an object server: {error}") from error
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -36,6 +36,7 @@ from curve_storage.playground.dashboard import BackgroundDashboard
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, format_size
 
@@ -254,7 +255,7 @@ class _Demo:
         report.done("Verified that the clone has the data from before the overwrite")
 
     async def _attach(self, path: str, backend: volumehost_pb2.Backend.ValueType) -> volumehost_pb2.Attachment:
-        wanted = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node=NODE)
+        wanted = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), holder=holder_messages.for_node(NODE))
         granted = await self._cluster.mds.namespace.AttachVolume(wanted)
         request = volumehost_pb2.AttachRequest(
             volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=backend
@@ -326,7 +327,9 @@ class _Demo:
         with suppress(NotFound):
             volume = (await namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
             await self._host.Detach(volumehost_pb2.DetachRequest(volume_id=volume.id, force=True))
-            await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=ref, node=NODE))
+            await namespace.ReleaseVolume(
+                mds_pb2.ReleaseVolumeRequest(volume=ref, holder=holder_messages.for_node(NODE))
+            )
             await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=ref, force=True))
 
     async def _io(self, action: str, work: Callable[[], T]) -> T:

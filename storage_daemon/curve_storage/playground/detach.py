@@ -7,6 +7,7 @@ from collections.abc import Callable
 from curve_storage.errors import CurveError
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.volumehost_client import volume_host_stub
 
@@ -34,7 +35,9 @@ async def detach_all(layout: PlaygroundLayout, progress: Callable[[str], None]) 
             try:
                 request = volumehost_pb2.DetachRequest(volume_id=attachment.volume_id, force=True)
                 await host.Detach(request, timeout=DETACH_TIMEOUT)
-                release = mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=attachment.volume_id), node=NODE)
+                release = mds_pb2.ReleaseVolumeRequest(
+                    volume=mds_pb2.VolumeRef(id=attachment.volume_id), holder=holder_messages.for_node(NODE)
+                )
                 await client.namespace.ReleaseVolume(release, timeout=3.0)
             except CurveError as error:
                 problems.append(f"{attachment.path}: {error}")

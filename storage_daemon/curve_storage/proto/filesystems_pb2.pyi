@@ -75,6 +75,7 @@ class Mount(_message.Message):
     id: _builtins.int
     """Chosen by the node. Also the ID of its session on the metaservers."""
     node: _builtins.str
+    """Empty from a restore of the metadata until the mount next contacts the MDS."""
     path: _builtins.str
     read_only: _builtins.bool
     mounted_ms: _builtins.int

@@ -61,6 +61,69 @@ RIGHTS_READ: Rights.ValueType  # 0
 RIGHTS_READ_WRITE: Rights.ValueType  # 1
 Global___Rights: _TypeAlias = Rights  # noqa: Y015
 
+class _HolderKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _HolderKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HolderKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    HOLDER_KIND_NONE: _HolderKind.ValueType  # 0
+    HOLDER_KIND_NODE: _HolderKind.ValueType  # 1
+    HOLDER_KIND_OBJECT_SERVER: _HolderKind.ValueType  # 2
+    HOLDER_KIND_REPLICATION: _HolderKind.ValueType  # 3
+    HOLDER_KIND_TASK: _HolderKind.ValueType  # 4
+    HOLDER_KIND_MAINTENANCE: _HolderKind.ValueType  # 5
+    HOLDER_KIND_OPERATOR: _HolderKind.ValueType  # 6
+
+class HolderKind(_HolderKind, metaclass=_HolderKindEnumTypeWrapper): ...
+
+HOLDER_KIND_NONE: HolderKind.ValueType  # 0
+HOLDER_KIND_NODE: HolderKind.ValueType  # 1
+HOLDER_KIND_OBJECT_SERVER: HolderKind.ValueType  # 2
+HOLDER_KIND_REPLICATION: HolderKind.ValueType  # 3
+HOLDER_KIND_TASK: HolderKind.ValueType  # 4
+HOLDER_KIND_MAINTENANCE: HolderKind.ValueType  # 5
+HOLDER_KIND_OPERATOR: HolderKind.ValueType  # 6
+Global___HolderKind: _TypeAlias = HolderKind  # noqa: Y015
+
+class _TaskRole:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TaskRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskRole.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TASK_ROLE_NONE: _TaskRole.ValueType  # 0
+    TASK_ROLE_WRITER: _TaskRole.ValueType  # 1
+    TASK_ROLE_FENCE: _TaskRole.ValueType  # 2
+
+class TaskRole(_TaskRole, metaclass=_TaskRoleEnumTypeWrapper): ...
+
+TASK_ROLE_NONE: TaskRole.ValueType  # 0
+TASK_ROLE_WRITER: TaskRole.ValueType  # 1
+TASK_ROLE_FENCE: TaskRole.ValueType  # 2
+Global___TaskRole: _TypeAlias = TaskRole  # noqa: Y015
+
+class _ContentKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ContentKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ContentKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CONTENT_KIND_NONE: _ContentKind.ValueType  # 0
+    CONTENT_KIND_EMPTY: _ContentKind.ValueType  # 1
+    CONTENT_KIND_AT_POINT: _ContentKind.ValueType  # 2
+    CONTENT_KIND_RECEIVING: _ContentKind.ValueType  # 3
+    CONTENT_KIND_REVERTING: _ContentKind.ValueType  # 4
+
+class ContentKind(_ContentKind, metaclass=_ContentKindEnumTypeWrapper): ...
+
+CONTENT_KIND_NONE: ContentKind.ValueType  # 0
+CONTENT_KIND_EMPTY: ContentKind.ValueType  # 1
+CONTENT_KIND_AT_POINT: ContentKind.ValueType  # 2
+CONTENT_KIND_RECEIVING: ContentKind.ValueType  # 3
+CONTENT_KIND_REVERTING: ContentKind.ValueType  # 4
+Global___ContentKind: _TypeAlias = ContentKind  # noqa: Y015
+
 class _Sharing:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -256,7 +319,7 @@ class Volume(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    ATTACHED_NODE_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
     DIRECTORY_FIELD_NUMBER: _builtins.int
     CREATED_MS_FIELD_NUMBER: _builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: _builtins.int
@@ -290,8 +353,6 @@ class Volume(_message.Message):
     """The fencing epoch. It increases when the volume passes to another node."""
     generation: _builtins.int
     """Increases with every OpenVolume for writing within an epoch."""
-    attached_node: _builtins.str
-    """For a shared volume, the node that has write ownership, if any."""
     directory: _builtins.bool
     created_ms: _builtins.int
     segment_size: _builtins.int
@@ -314,6 +375,10 @@ class Volume(_message.Message):
     encrypted: _builtins.bool
     master_key: _builtins.str
     """The name of the key in the keyring that is needed to open an encrypted volume."""
+    @_builtins.property
+    def holder(self) -> Global___Holder:
+        """Not set if it is not attached. For a shared volume, the node that has write ownership, if any."""
+
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -350,7 +415,7 @@ class Volume(_message.Message):
         status: Global___VolumeStatus.ValueType = ...,
         epoch: _builtins.int = ...,
         generation: _builtins.int = ...,
-        attached_node: _builtins.str = ...,
+        holder: Global___Holder | None = ...,
         directory: _builtins.bool = ...,
         created_ms: _builtins.int = ...,
         segment_size: _builtins.int = ...,
@@ -376,13 +441,126 @@ class Volume(_message.Message):
         master_key: _builtins.str = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "holder", b"holder", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class Holder(_message.Message):
+    """The node or component to which a volume is attached. curve_storage.model.holder describes the kinds and their fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    kind: Global___HolderKind.ValueType
+    name: _builtins.str
+    """Of a node or a replication."""
+    address: _builtins.str
+    """Of an object server."""
+    nonce: _builtins.str
+    """Of an object server or a maintenance command."""
+    term: _builtins.int
+    """Of a task."""
+    role: Global___TaskRole.ValueType
+    """Of a task."""
+    @_builtins.property
+    def content(self) -> Global___StandbyContent:
+        """Of a replication."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___HolderKind.ValueType = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        nonce: _builtins.str = ...,
+        content: Global___StandbyContent | None = ...,
+        term: _builtins.int = ...,
+        role: Global___TaskRole.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "content", b"content", "kind", b"kind", "name", b"name", "nonce", b"nonce", "role", b"role", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holder: _TypeAlias = Holder  # noqa: Y015
+
+@_typing.final
+class StandbyContent(_message.Message):
+    """What a standby volume contains. curve_storage.model.standby_content describes the kinds and their fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
+    OFFER_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    kind: Global___ContentKind.ValueType
+    offer: _builtins.str
+    """While receiving."""
+    offset: _builtins.int
+    """While receiving."""
+    nonce: _builtins.str
+    """While receiving or reverting."""
+    @_builtins.property
+    def point(self) -> Global___PointId:
+        """At a point."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___ContentKind.ValueType = ...,
+        point: Global___PointId | None = ...,
+        offer: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        nonce: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "nonce", b"nonce", "offer", b"offer", "offset", b"offset", "point", b"point"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StandbyContent: _TypeAlias = StandbyContent  # noqa: Y015
+
+@_typing.final
+class PointId(_message.Message):
+    """The ID of a replication's recovery point."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    author: _builtins.str
+    nonce: _builtins.str
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        author: _builtins.str = ...,
+        nonce: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "nonce", b"nonce", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PointId: _TypeAlias = PointId  # noqa: Y015
 
 @_typing.final
 class VolumeRestore(_message.Message):
@@ -999,37 +1177,42 @@ class AttachVolumeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
     SHARING_FIELD_NUMBER: _builtins.int
-    FROM_NODE_FIELD_NUMBER: _builtins.int
-    node: _builtins.str
+    FROM_HOLDER_FIELD_NUMBER: _builtins.int
     read_only: _builtins.bool
     force: _builtins.bool
-    """Take the volume over from another node, which is fenced first."""
+    """Take the volume over from another holder, which is fenced first."""
     by: _builtins.str
     """The program that attaches the volume and will release it. See HeldVolume."""
     sharing: Global___Sharing.ValueType
-    from_node: _builtins.str
-    """Take the volume over from this node, and fail if it is not attached there. A delayed request then has no effect."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
+    @_builtins.property
+    def holder(self) -> Global___Holder:
+        """For a shared volume, it must be a node."""
+
+    @_builtins.property
+    def from_holder(self) -> Global___Holder:
+        """Take the volume over from this holder, and fail if it has another or none. A delayed request then has no effect."""
+
     def __init__(
         self,
         *,
         volume: Global___VolumeRef | None = ...,
-        node: _builtins.str = ...,
+        holder: Global___Holder | None = ...,
         read_only: _builtins.bool = ...,
         force: _builtins.bool = ...,
         by: _builtins.str = ...,
         sharing: Global___Sharing.ValueType = ...,
-        from_node: _builtins.str = ...,
+        from_holder: Global___Holder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["from_holder", b"from_holder", "holder", b"holder", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "from_node", b"from_node", "node", b"node", "read_only", b"read_only", "sharing", b"sharing", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "from_holder", b"from_holder", "holder", b"holder", "read_only", b"read_only", "sharing", b"sharing", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1095,20 +1278,22 @@ class ReleaseVolumeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
-    NODE_FIELD_NUMBER: _builtins.int
-    node: _builtins.str
-    """Release only if attached to this node, and otherwise do nothing. Empty matches any node."""
+    HOLDER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
+    @_builtins.property
+    def holder(self) -> Global___Holder:
+        """Release only from this holder, and otherwise do nothing. If it is not set, release from any but a replication."""
+
     def __init__(
         self,
         *,
         volume: Global___VolumeRef | None = ...,
-        node: _builtins.str = ...,
+        holder: Global___Holder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3038,18 +3223,24 @@ class ListNodesReply(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    UNCLAIMED_MOUNTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldingNode]: ...
+    @_builtins.property
+    def unclaimed_mounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldMount]:
+        """The mounts that a restore of the metadata has found, and whose nodes have not contacted the MDS since."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___HoldingNode] | None = ...,
         cluster_id: _builtins.str = ...,
+        unclaimed_mounts: _abc.Iterable[Global___HeldMount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "nodes", b"nodes", "unclaimed_mounts", b"unclaimed_mounts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

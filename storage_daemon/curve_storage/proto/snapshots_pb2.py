@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from curve_storage.proto import mds_pb2 as curve__storage_dot_proto_dot_mds__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#curve_storage/proto/snapshots.proto\x12\x12\x63urve.snapshots.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"\xef\x03\n\x08Snapshot\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\n\n\x02sn\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0bvolume_path\x18\x04 \x01(\t\x12\x0c\n\x04pool\x18\x05 \x01(\t\x12\x0c\n\x04size\x18\x06 \x01(\x04\x12\x12\n\ncreated_ms\x18\x07 \x01(\x04\x12\r\n\x05group\x18\x08 \x01(\t\x12\x0f\n\x07\x66lushed\x18\t \x01(\x08\x12\x38\n\x06labels\x18\n \x03(\x0b\x32(.curve.snapshots.v1.Snapshot.LabelsEntry\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\x12\x12\n\ndependants\x18\x0c \x03(\t\x12\x16\n\x0evolume_deleted\x18\r \x01(\x08\x12\r\n\x05owner\x18\x0e \x01(\t\x12\x15\n\rwritten_after\x18\x0f \x01(\x04\x12\x11\n\tencrypted\x18\x10 \x01(\x08\x12@\n\nproperties\x18\x11 \x03(\x0b\x32,.curve.snapshots.v1.Snapshot.PropertiesEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"P\n\x0bSnapshotRef\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\n\n\x02sn\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\"\x91\x02\n\rCreateRequest\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x08\x12\x13\n\x0bunique_name\x18\x04 \x01(\x08\x12\x12\n\nskip_flush\x18\x05 \x01(\x08\x12=\n\x06labels\x18\x06 \x03(\x0b\x32-.curve.snapshots.v1.CreateRequest.LabelsEntry\x12\x12\n\nfor_backup\x18\x07 \x01(\x08\x12\x0e\n\x06holder\x18\x08 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x94\x02\n\x15\x43reateTogetherRequest\x12\x43\n\x05names\x18\x01 \x03(\x0b\x32\x34.curve.snapshots.v1.CreateTogetherRequest.NamesEntry\x12\x45\n\x06labels\x18\x02 \x03(\x0b\x32\x35.curve.snapshots.v1.CreateTogetherRequest.LabelsEntry\x12\x12\n\nfor_backup\x18\x03 \x01(\x08\x1a,\n\nNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"?\n\x0cSnapshotList\x12/\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1c.curve.snapshots.v1.Snapshot\"k\n\x0bListRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x16\n\x0einclude_hidden\x18\x04 \x01(\x08\"i\n\rDeleteRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\r\n\x05group\x18\x02 \x01(\t\x12\x16\n\x0e\x62y_replication\x18\x03 \x01(\x08\"b\n\x0bOpenRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08with_key\x18\x03 \x01(\x08\"\xa8\x01\n\tOpenReply\x12.\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1c.curve.snapshots.v1.Snapshot\x12\r\n\x05token\x18\x02 \x01(\x0c\x12\x35\n\x08segments\x18\x03 \x03(\x0b\x32#.curve.snapshots.v1.SnapshotSegment\x12\x13\n\x0bnext_offset\x18\x04 \x01(\x04\x12\x10\n\x08\x64\x61ta_key\x18\x05 \x01(\x0c\"G\n\x0fSnapshotSegment\x12&\n\x07segment\x18\x01 \x01(\x0b\x32\x15.curve.mds.v1.Segment\x12\x0c\n\x04\x62orn\x18\x02 \x01(\r\"r\n\x0c\x43loneRequest\x12/\n\x06source\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x31\n\x06target\x18\x02 \x01(\x0b\x32!.curve.mds.v1.CreateVolumeRequest\"h\n\x0fRollbackRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06holder\x18\x03 \x01(\t\"0\n\x12PollFlushesRequest\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0c\n\x04seen\x18\x02 \x03(\x06\"-\n\x0c\x46lushRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x11\n\tvolume_id\x18\x02 \x01(\x04\"F\n\x10PollFlushesReply\x12\x32\n\x08requests\x18\x01 \x03(\x0b\x32 .curve.snapshots.v1.FlushRequest\"*\n\x0b\x46lushResult\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0f\n\x07\x66lushed\x18\x02 \x01(\x08\x32\xc7\x06\n\tSnapshots\x12M\n\x06\x43reate\x12!.curve.snapshots.v1.CreateRequest\x1a .curve.snapshots.v1.SnapshotList\x12]\n\x0e\x43reateTogether\x12).curve.snapshots.v1.CreateTogetherRequest\x1a .curve.snapshots.v1.SnapshotList\x12\x44\n\x03Get\x12\x1f.curve.snapshots.v1.SnapshotRef\x1a\x1c.curve.snapshots.v1.Snapshot\x12I\n\x04List\x12\x1f.curve.snapshots.v1.ListRequest\x1a .curve.snapshots.v1.SnapshotList\x12@\n\x06\x44\x65lete\x12!.curve.snapshots.v1.DeleteRequest\x1a\x13.curve.mds.v1.Empty\x12\x46\n\x04Open\x12\x1f.curve.snapshots.v1.OpenRequest\x1a\x1d.curve.snapshots.v1.OpenReply\x12\x44\n\x05\x43lone\x12 .curve.snapshots.v1.CloneRequest\x1a\x19.curve.mds.v1.VolumeReply\x12=\n\x07\x46latten\x12\x17.curve.mds.v1.VolumeRef\x1a\x19.curve.mds.v1.VolumeReply\x12J\n\x08Rollback\x12#.curve.snapshots.v1.RollbackRequest\x1a\x19.curve.mds.v1.VolumeReply\x12[\n\x0bPollFlushes\x12&.curve.snapshots.v1.PollFlushesRequest\x1a$.curve.snapshots.v1.PollFlushesReply\x12\x43\n\x0b\x46inishFlush\x12\x1f.curve.snapshots.v1.FlushResult\x1a\x13.curve.mds.v1.Emptyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#curve_storage/proto/snapshots.proto\x12\x12\x63urve.snapshots.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"\xef\x03\n\x08Snapshot\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\n\n\x02sn\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0bvolume_path\x18\x04 \x01(\t\x12\x0c\n\x04pool\x18\x05 \x01(\t\x12\x0c\n\x04size\x18\x06 \x01(\x04\x12\x12\n\ncreated_ms\x18\x07 \x01(\x04\x12\r\n\x05group\x18\x08 \x01(\t\x12\x0f\n\x07\x66lushed\x18\t \x01(\x08\x12\x38\n\x06labels\x18\n \x03(\x0b\x32(.curve.snapshots.v1.Snapshot.LabelsEntry\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\x12\x12\n\ndependants\x18\x0c \x03(\t\x12\x16\n\x0evolume_deleted\x18\r \x01(\x08\x12\r\n\x05owner\x18\x0e \x01(\t\x12\x15\n\rwritten_after\x18\x0f \x01(\x04\x12\x11\n\tencrypted\x18\x10 \x01(\x08\x12@\n\nproperties\x18\x11 \x03(\x0b\x32,.curve.snapshots.v1.Snapshot.PropertiesEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"P\n\x0bSnapshotRef\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\n\n\x02sn\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\"\xa7\x02\n\rCreateRequest\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x08\x12\x13\n\x0bunique_name\x18\x04 \x01(\x08\x12\x12\n\nskip_flush\x18\x05 \x01(\x08\x12=\n\x06labels\x18\x06 \x03(\x0b\x32-.curve.snapshots.v1.CreateRequest.LabelsEntry\x12\x12\n\nfor_backup\x18\x07 \x01(\x08\x12$\n\x06holder\x18\x08 \x01(\x0b\x32\x14.curve.mds.v1.Holder\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x94\x02\n\x15\x43reateTogetherRequest\x12\x43\n\x05names\x18\x01 \x03(\x0b\x32\x34.curve.snapshots.v1.CreateTogetherRequest.NamesEntry\x12\x45\n\x06labels\x18\x02 \x03(\x0b\x32\x35.curve.snapshots.v1.CreateTogetherRequest.LabelsEntry\x12\x12\n\nfor_backup\x18\x03 \x01(\x08\x1a,\n\nNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"?\n\x0cSnapshotList\x12/\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1c.curve.snapshots.v1.Snapshot\"k\n\x0bListRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x16\n\x0einclude_hidden\x18\x04 \x01(\x08\"i\n\rDeleteRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\r\n\x05group\x18\x02 \x01(\t\x12\x16\n\x0e\x62y_replication\x18\x03 \x01(\x08\"b\n\x0bOpenRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08with_key\x18\x03 \x01(\x08\"\xa8\x01\n\tOpenReply\x12.\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1c.curve.snapshots.v1.Snapshot\x12\r\n\x05token\x18\x02 \x01(\x0c\x12\x35\n\x08segments\x18\x03 \x03(\x0b\x32#.curve.snapshots.v1.SnapshotSegment\x12\x13\n\x0bnext_offset\x18\x04 \x01(\x04\x12\x10\n\x08\x64\x61ta_key\x18\x05 \x01(\x0c\"G\n\x0fSnapshotSegment\x12&\n\x07segment\x18\x01 \x01(\x0b\x32\x15.curve.mds.v1.Segment\x12\x0c\n\x04\x62orn\x18\x02 \x01(\r\"r\n\x0c\x43loneRequest\x12/\n\x06source\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x31\n\x06target\x18\x02 \x01(\x0b\x32!.curve.mds.v1.CreateVolumeRequest\"~\n\x0fRollbackRequest\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.curve.snapshots.v1.SnapshotRef\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12$\n\x06holder\x18\x03 \x01(\x0b\x32\x14.curve.mds.v1.Holder\"0\n\x12PollFlushesRequest\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0c\n\x04seen\x18\x02 \x03(\x06\"-\n\x0c\x46lushRequest\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x11\n\tvolume_id\x18\x02 \x01(\x04\"F\n\x10PollFlushesReply\x12\x32\n\x08requests\x18\x01 \x03(\x0b\x32 .curve.snapshots.v1.FlushRequest\"*\n\x0b\x46lushResult\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0f\n\x07\x66lushed\x18\x02 \x01(\x08\x32\xc7\x06\n\tSnapshots\x12M\n\x06\x43reate\x12!.curve.snapshots.v1.CreateRequest\x1a .curve.snapshots.v1.SnapshotList\x12]\n\x0e\x43reateTogether\x12).curve.snapshots.v1.CreateTogetherRequest\x1a .curve.snapshots.v1.SnapshotList\x12\x44\n\x03Get\x12\x1f.curve.snapshots.v1.SnapshotRef\x1a\x1c.curve.snapshots.v1.Snapshot\x12I\n\x04List\x12\x1f.curve.snapshots.v1.ListRequest\x1a .curve.snapshots.v1.SnapshotList\x12@\n\x06\x44\x65lete\x12!.curve.snapshots.v1.DeleteRequest\x1a\x13.curve.mds.v1.Empty\x12\x46\n\x04Open\x12\x1f.curve.snapshots.v1.OpenRequest\x1a\x1d.curve.snapshots.v1.OpenReply\x12\x44\n\x05\x43lone\x12 .curve.snapshots.v1.CloneRequest\x1a\x19.curve.mds.v1.VolumeReply\x12=\n\x07\x46latten\x12\x17.curve.mds.v1.VolumeRef\x1a\x19.curve.mds.v1.VolumeReply\x12J\n\x08Rollback\x12#.curve.snapshots.v1.RollbackRequest\x1a\x19.curve.mds.v1.VolumeReply\x12[\n\x0bPollFlushes\x12&.curve.snapshots.v1.PollFlushesRequest\x1a$.curve.snapshots.v1.PollFlushesReply\x12\x43\n\x0b\x46inishFlush\x12\x1f.curve.snapshots.v1.FlushResult\x1a\x13.curve.mds.v1.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -51,39 +51,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTREF']._serialized_start=588
   _globals['_SNAPSHOTREF']._serialized_end=668
   _globals['_CREATEREQUEST']._serialized_start=671
-  _globals['_CREATEREQUEST']._serialized_end=944
+  _globals['_CREATEREQUEST']._serialized_end=966
   _globals['_CREATEREQUEST_LABELSENTRY']._serialized_start=490
   _globals['_CREATEREQUEST_LABELSENTRY']._serialized_end=535
-  _globals['_CREATETOGETHERREQUEST']._serialized_start=947
-  _globals['_CREATETOGETHERREQUEST']._serialized_end=1223
-  _globals['_CREATETOGETHERREQUEST_NAMESENTRY']._serialized_start=1132
-  _globals['_CREATETOGETHERREQUEST_NAMESENTRY']._serialized_end=1176
+  _globals['_CREATETOGETHERREQUEST']._serialized_start=969
+  _globals['_CREATETOGETHERREQUEST']._serialized_end=1245
+  _globals['_CREATETOGETHERREQUEST_NAMESENTRY']._serialized_start=1154
+  _globals['_CREATETOGETHERREQUEST_NAMESENTRY']._serialized_end=1198
   _globals['_CREATETOGETHERREQUEST_LABELSENTRY']._serialized_start=490
   _globals['_CREATETOGETHERREQUEST_LABELSENTRY']._serialized_end=535
-  _globals['_SNAPSHOTLIST']._serialized_start=1225
-  _globals['_SNAPSHOTLIST']._serialized_end=1288
-  _globals['_LISTREQUEST']._serialized_start=1290
-  _globals['_LISTREQUEST']._serialized_end=1397
-  _globals['_DELETEREQUEST']._serialized_start=1399
-  _globals['_DELETEREQUEST']._serialized_end=1504
-  _globals['_OPENREQUEST']._serialized_start=1506
-  _globals['_OPENREQUEST']._serialized_end=1604
-  _globals['_OPENREPLY']._serialized_start=1607
-  _globals['_OPENREPLY']._serialized_end=1775
-  _globals['_SNAPSHOTSEGMENT']._serialized_start=1777
-  _globals['_SNAPSHOTSEGMENT']._serialized_end=1848
-  _globals['_CLONEREQUEST']._serialized_start=1850
-  _globals['_CLONEREQUEST']._serialized_end=1964
-  _globals['_ROLLBACKREQUEST']._serialized_start=1966
-  _globals['_ROLLBACKREQUEST']._serialized_end=2070
-  _globals['_POLLFLUSHESREQUEST']._serialized_start=2072
-  _globals['_POLLFLUSHESREQUEST']._serialized_end=2120
-  _globals['_FLUSHREQUEST']._serialized_start=2122
-  _globals['_FLUSHREQUEST']._serialized_end=2167
-  _globals['_POLLFLUSHESREPLY']._serialized_start=2169
-  _globals['_POLLFLUSHESREPLY']._serialized_end=2239
-  _globals['_FLUSHRESULT']._serialized_start=2241
-  _globals['_FLUSHRESULT']._serialized_end=2283
-  _globals['_SNAPSHOTS']._serialized_start=2286
-  _globals['_SNAPSHOTS']._serialized_end=3125
+  _globals['_SNAPSHOTLIST']._serialized_start=1247
+  _globals['_SNAPSHOTLIST']._serialized_end=1310
+  _globals['_LISTREQUEST']._serialized_start=1312
+  _globals['_LISTREQUEST']._serialized_end=1419
+  _globals['_DELETEREQUEST']._serialized_start=1421
+  _globals['_DELETEREQUEST']._serialized_end=1526
+  _globals['_OPENREQUEST']._serialized_start=1528
+  _globals['_OPENREQUEST']._serialized_end=1626
+  _globals['_OPENREPLY']._serialized_start=1629
+  _globals['_OPENREPLY']._serialized_end=1797
+  _globals['_SNAPSHOTSEGMENT']._serialized_start=1799
+  _globals['_SNAPSHOTSEGMENT']._serialized_end=1870
+  _globals['_CLONEREQUEST']._serialized_start=1872
+  _globals['_CLONEREQUEST']._serialized_end=1986
+  _globals['_ROLLBACKREQUEST']._serialized_start=1988
+  _globals['_ROLLBACKREQUEST']._serialized_end=2114
+  _globals['_POLLFLUSHESREQUEST']._serialized_start=2116
+  _globals['_POLLFLUSHESREQUEST']._serialized_end=2164
+  _globals['_FLUSHREQUEST']._serialized_start=2166
+  _globals['_FLUSHREQUEST']._serialized_end=2211
+  _globals['_POLLFLUSHESREPLY']._serialized_start=2213
+  _globals['_POLLFLUSHESREPLY']._serialized_end=2283
+  _globals['_FLUSHRESULT']._serialized_start=2285
+  _globals['_FLUSHRESULT']._serialized_end=2327
+  _globals['_SNAPSHOTS']._serialized_start=2330
+  _globals['_SNAPSHOTS']._serialized_end=3169
 # @@protoc_insertion_point(module_scope)

@@ -213,12 +213,14 @@ class CreateRequest(_message.Message):
     skip_flush: _builtins.bool
     for_backup: _builtins.bool
     """It is deleted when its backup ends, and is taken even at the limit on held space."""
-    holder: _builtins.str
-    """Required for standby volumes: the holder to which all are attached. The limit on held space does not apply."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_mds_pb2.VolumeRef]: ...
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def holder(self) -> _mds_pb2.Holder:
+        """Required for standby volumes: the holder to which all are attached. The limit on held space does not apply."""
+
     def __init__(
         self,
         *,
@@ -229,9 +231,9 @@ class CreateRequest(_message.Message):
         skip_flush: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         for_backup: _builtins.bool = ...,
-        holder: _builtins.str = ...,
+        holder: _mds_pb2.Holder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["for_backup", b"for_backup", "group", b"group", "holder", b"holder", "labels", b"labels", "name", b"name", "skip_flush", b"skip_flush", "unique_name", b"unique_name", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
@@ -517,18 +519,20 @@ class RollbackRequest(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """If it is not empty and equals that of the volume's last rollback, nothing changes."""
-    holder: _builtins.str
-    """Required for a standby volume: the holder to which it is attached, and stays attached."""
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRef: ...
+    @_builtins.property
+    def holder(self) -> _mds_pb2.Holder:
+        """Required for a standby volume: the holder to which it is attached, and stays attached."""
+
     def __init__(
         self,
         *,
         snapshot: Global___SnapshotRef | None = ...,
         request_id: _builtins.str = ...,
-        holder: _builtins.str = ...,
+        holder: _mds_pb2.Holder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...

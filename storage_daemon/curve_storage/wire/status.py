@@ -50,6 +50,7 @@ class ErrorBody(msgspec.Struct, omit_defaults=True):
     todo: str = ""
     leader: str = ""
     sn: int = 0
+    leader_nonce: str = ""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,11 +67,13 @@ def status_of(error: CurveError) -> int:
 
 
 def encode_error(error: CurveError) -> bytes:
-    leader = error.leader if isinstance(error, NotLeader) else ""
-    sn = error.sn if isinstance(error, OldSequence) else 0
-    return _encode(
-        ErrorBody(error.code, error.what[:_MAX_TEXT], error.where[:_MAX_TEXT], error.todo[:_MAX_TEXT], str(leader), sn)
-    )
+    body = ErrorBody(error.code, error.what[:_MAX_TEXT], error.where[:_MAX_TEXT], error.todo[:_MAX_TEXT])
+    if isinstance(error, NotLeader):
+        body.leader = str(error.leader)
+        body.leader_nonce = error.leader_nonce
+    if isinstance(error, OldSequence):
+        body.sn = error.sn
+    return _encode(body)
 
 
 def build_error(body: ErrorBody, fallback: str = "internal") -> CurveError:
@@ -80,7 +83,7 @@ def build_error(body: ErrorBody, fallback: str = "internal") -> CurveError:
         _classes.update(all_errors())
         cls = _classes.get(body.code) or _classes.get(fallback, Internal)
     if issubclass(cls, NotLeader):
-        return cls(body.what, leader=body.leader, where=body.where, todo=body.todo)
+        return cls(body.what, leader=body.leader, leader_nonce=body.leader_nonce, where=body.where, todo=body.todo)
     if issubclass(cls, OldSequence):
         return cls(body.what, sn=body.sn, where=body.where, todo=body.todo)
     return cls(body.what, where=body.where, todo=body.todo)

@@ -42,6 +42,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc import holder_messages
 from curve_storage.units import GiB
 from tests.support import control_plane
 from tests.support.chart_objects import only, rendered
@@ -215,7 +216,7 @@ class NodeLossHarness:
 
     async def holder(self, number: int) -> str:
         request = mds.GetVolumeRequest(volume=mds.VolumeRef(id=number))
-        return str((await self.cluster.mds.namespace.GetVolume(request)).volume.attached_node)
+        return str((await self.cluster.mds.namespace.GetVolume(request)).volume.holder.name)
 
 
 @pytest.fixture
@@ -358,7 +359,9 @@ async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: NodeLossHa
 
 async def test_recovery_handles_manually_deleted_volume_attachments(world: NodeLossHarness) -> None:
     volumes = {name: await world.volume(name) for name in ("fenced", "forgotten", "manual")}
-    request = mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volumes["manual"][0]), node="n4")
+    request = mds.AttachVolumeRequest(
+        volume=mds.VolumeRef(id=volumes["manual"][0]), holder=holder_messages.for_node("n4")
+    )
     await world.cluster.mds.namespace.AttachVolume(request)
     for name in ("fenced", "forgotten"):
         await world.workload(name, name, owner=name == "fenced")

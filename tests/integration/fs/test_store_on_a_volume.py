@@ -26,6 +26,7 @@ from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
+from curve_storage.rpc import holder_messages
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
 from testkit.playground.fs_cluster import read_metric
@@ -134,7 +135,7 @@ class Servers:
         """Return the address of the object server to which the volume is attached."""
         request = pb.GetVolumeRequest(volume=self.volume)
         found = self._files.on_cluster(lambda cluster: cluster.mds.namespace.GetVolume(request))
-        return protocol.address_of(found.volume.attached_node)
+        return str(found.volume.holder.address)
 
     def tell(self, address: str, number: signal.Signals) -> None:
         """Remove the server from the Service and send it a signal."""
@@ -257,9 +258,10 @@ def test_standby_takes_volume_only_on_suspected_failure_and_old_holder_serves_no
         for doubt in (False, True):
             with pytest.raises(NotLeader) as sent_on:
                 await ask_second(protocol.ObjectRequest(1, old, 0, 9, suspect_holder=doubt))
-            assert protocol.address_of(sent_on.value.leader) == first
+            assert sent_on.value.leader == first
+        active = protocol.get_redirect_target(sent_on.value)
         with pytest.raises(NotLeader, match="addressed to a different object server"):
-            await ask_second(protocol.ObjectRequest(1, old, 0, 9, holder=sent_on.value.leader, suspect_holder=True))
+            await ask_second(protocol.ObjectRequest(1, old, 0, 9, holder=active, suspect_holder=True))
 
         servers.tell(first, signal.SIGSTOP)
         with pytest.raises(NotLeader):
@@ -273,7 +275,9 @@ def test_standby_takes_volume_only_on_suspected_failure_and_old_holder_serves_no
         with pytest.raises(NotFound):
             await other.get(old, 0, 9)
 
-        await cluster.mds.namespace.AttachVolume(pb.AttachVolumeRequest(volume=servers.volume, node="n", force=True))
+        await cluster.mds.namespace.AttachVolume(
+            pb.AttachVolumeRequest(volume=servers.volume, holder=holder_messages.for_node("n"), force=True)
+        )
         with pytest.raises(Unavailable, match="attached to node n"):
             await fresh.get(new, 0, 9)
         await cluster.mds.namespace.ReleaseVolume(pb.ReleaseVolumeRequest(volume=servers.volume))

@@ -14,6 +14,7 @@ import pytest
 from curve_storage.errors import CurveError, InUse, NotFound, NotLeader, Unauthenticated, Unavailable
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB
 from tests.support.etcd_cluster import EtcdCluster
@@ -45,7 +46,9 @@ async def test_volume_is_created_attached_fenced_and_deleted(trio: Trio, client:
         pb.CreateVolumeRequest(path="/team/a", size=2 * GiB, owner="ann", create_parents=True), timeout=20
     )
     volume = created.volume.id
-    attached = await client.namespace.AttachVolume(pb.AttachVolumeRequest(volume=ref("/team/a"), node="n1"), timeout=20)
+    attached = await client.namespace.AttachVolume(
+        pb.AttachVolumeRequest(volume=ref("/team/a"), holder=holder_messages.for_node("n1")), timeout=20
+    )
     opened = await client.namespace.OpenVolume(
         pb.OpenVolumeRequest(volume=ref("/team/a"), epoch=attached.epoch, rights=pb.RIGHTS_READ_WRITE), timeout=20
     )
@@ -58,7 +61,7 @@ async def test_volume_is_created_attached_fenced_and_deleted(trio: Trio, client:
     with pytest.raises(InUse, match="n1"):
         await client.namespace.DeleteVolume(pb.DeleteVolumeRequest(volume=ref("/team/a")), timeout=20)
     taken = await client.namespace.AttachVolume(
-        pb.AttachVolumeRequest(volume=ref("/team/a"), node="n2", force=True), timeout=20
+        pb.AttachVolumeRequest(volume=ref("/team/a"), holder=holder_messages.for_node("n2"), force=True), timeout=20
     )
     used = {(segment.segment.pool_id, chunk.copyset_id) for chunk in segment.segment.chunks}
     assert {key for (key, _), epoch in storage.groups.epochs.items() if epoch == taken.epoch} == used
@@ -72,7 +75,7 @@ async def test_volume_is_created_attached_fenced_and_deleted(trio: Trio, client:
     storage.groups.frozen.add(key)
     with pytest.raises(Unavailable, match=f"copyset {key[0]}/{key[1]}"):
         await client.namespace.AttachVolume(
-            pb.AttachVolumeRequest(volume=ref("/team/a"), node="n3", force=True), timeout=3
+            pb.AttachVolumeRequest(volume=ref("/team/a"), holder=holder_messages.for_node("n3"), force=True), timeout=3
         )
     storage.groups.frozen.clear()
 

@@ -20,6 +20,7 @@ from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.caller_identity import CallerRole
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
@@ -156,7 +157,7 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
     ref = pb.VolumeRef(id=number)
     writing = pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE)
     assert await refusal(a.OpenVolume(writing)) is Fenced, "it is attached to nobody"
-    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="a"))
+    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, holder=holder_messages.for_node("a")))
     opened = await a.OpenVolume(writing)
     token = TokenVerifier(trio.keyring).verify(opened.token)
     assert (token.kind, token.number) == ("volume", number)
@@ -184,7 +185,7 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
 
     number = (await admin.CreateVolume(pb.CreateVolumeRequest(path="/r", size=GiB))).volume.id
     ref = pb.VolumeRef(id=number)
-    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="b", read_only=True))
+    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, holder=holder_messages.for_node("b"), read_only=True))
     reading = await b.OpenVolume(pb.OpenVolumeRequest(volume=ref))
     await b.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=reading.session))
     made_up = f"w.{reading.epoch}.{reading.generation}.{0:016x}"
@@ -202,7 +203,7 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
     for path, labels, expected in (("/other", {}, PermissionDenied), ("/store", {VOLUME_LABEL: "f"}, None)):
         number = (await admin.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB, labels=labels))).volume.id
         ref = pb.VolumeRef(path=path)
-        await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="s"))
+        await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, holder=holder_messages.for_node("s")))
         opened = await admin.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE))
         requests = {
             "GetVolume": pb.GetVolumeRequest(volume=ref),
@@ -212,7 +213,7 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
             "OpenVolume": pb.OpenVolumeRequest(volume=ref),
             "ExtendVolume": pb.ExtendVolumeRequest(volume=ref, size=GiB),
             "ReleaseVolume": pb.ReleaseVolumeRequest(volume=ref),
-            "AttachVolume": pb.AttachVolumeRequest(volume=ref, node="t"),
+            "AttachVolume": pb.AttachVolumeRequest(volume=ref, holder=holder_messages.for_node("t")),
         }
         of_servers = {
             method for method, roles in RULES.items() if CallerRole.SERVER in roles and ".Namespace/" in method

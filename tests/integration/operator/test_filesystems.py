@@ -39,6 +39,7 @@ from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.units import CHUNK_SIZE, GiB
 from testkit.docs.guides import Guides
 from tests.support.cluster_edits import FILESYSTEM_EDITS
@@ -386,7 +387,9 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
     mds = cluster.mds
     for node in ("n0", "n1"):
         await write_new_volume(node)
-        await mds.namespace.AttachVolume(mds_pb2.AttachVolumeRequest(volume={"path": f"/{node}"}, node=node))
+        await mds.namespace.AttachVolume(
+            mds_pb2.AttachVolumeRequest(volume={"path": f"/{node}"}, holder=holder_messages.for_node(node))
+        )
     await until(lambda _: not can_evict(lost))
 
     site.pods.dead.add(lost)
@@ -406,7 +409,9 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
     try:
         await until(lambda _: can_evict(names.chunkserver_name("files", "n0", "/d")))
         assert not can_evict(kept)
-        await mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume={"path": "/n0"}, node="n0"))
+        await mds.namespace.ReleaseVolume(
+            mds_pb2.ReleaseVolumeRequest(volume={"path": "/n0"}, holder=holder_messages.for_node("n0"))
+        )
         await until(lambda _: can_evict(kept))
     finally:
         kubernetes.kubectl("uncordon", "n0")
@@ -567,7 +572,7 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     await site.until(FILESYSTEM, "shared", ready)
     volume = (await volumes.GetVolume(mds_pb2.GetVolumeRequest(volume=reference))).volume
     assert (volume.id, volume.size, volume.labels["object-store"]) == (status["volumeId"], 2 * GiB, "shared")
-    assert volume.attached_node.startswith("objects@")
+    assert volume.holder.kind == mds_pb2.HOLDER_KIND_OBJECT_SERVER
 
     # The worker reports the store's space. The only disk is too small for the volume to grow.
     # The limit falls to the capacity only after the object server has tried to grow the volume.

@@ -227,7 +227,7 @@ async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_har
         if creates_volume:
             await site.check("/new", written)
             volume = (await site.volumes())["/new"]
-            assert not volume.attached_node and (kind == "clone" or volume.labels == target.labels)
+            assert not volume.HasField("holder") and (kind == "clone" or volume.labels == target.labels)
             await site.remove("/new")
         assert [each.name for each in await new.manager.catalog.list_backups()] == ["a"]
         await new.finish(await new.manager.verify("/db@a"))

@@ -117,7 +117,7 @@ def test_ext4_on_attached_volume_survives_crash_resize_and_reattach(
         (row,) = json.loads(curve("volume", "attachments", "-o", "json").stdout)
         assert row["device"] == device and row["health"] == "healthy"
         shown = json.loads(curve("volume", "show", "/fs", "-o", "json").stdout)
-        assert shown["attached_node"] == "playground" and shown["allocated"] == GiB
+        assert shown["holder"] == {"kind": "node", "name": "playground"} and shown["allocated"] == GiB
         assert curve("volume", "delete", "/fs", check=False).returncode == 5
         # Killing the data process must not affect the file system.
         os.kill(row["pid"], signal.SIGKILL)

@@ -13,6 +13,7 @@ from curve_storage.client.config import load_client_config
 from curve_storage.errors import Fenced, InUse
 from curve_storage.playground import Playground
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.main_path]
@@ -30,7 +31,10 @@ async def cluster(playground: Playground) -> AsyncIterator[Cluster]:
 
 async def attach(cluster: Cluster, path: str, node: str, *, force: bool = False) -> int:
     reply = await cluster.mds.namespace.AttachVolume(
-        mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node=node, force=force), timeout=30
+        mds_pb2.AttachVolumeRequest(
+            volume=mds_pb2.VolumeRef(path=path), holder=holder_messages.for_node(node), force=force
+        ),
+        timeout=30,
     )
     return reply.epoch
 

@@ -24,6 +24,7 @@ from curve_storage.client.config import load_client_config
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
 from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.errors import from_status
 from curve_storage.units import GiB, MiB
 from testkit.workloads.synced_log import KINDS, Log
@@ -63,7 +64,9 @@ class Node:
     def attach(self, path: str) -> pb.Attachment:
         self.mds("CreateVolume", mds_pb2.CreateVolumeRequest(path=path, size=GiB))
         volume = mds_pb2.VolumeRef(path=path)
-        granted = self.mds("AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, node=self.name))
+        granted = self.mds(
+            "AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node(self.name))
+        )
         request = pb.AttachRequest(volume_id=granted.volume.id, path=path, epoch=granted.epoch)
         return self.call("Attach", request).attachment
 
@@ -183,7 +186,9 @@ def test_volume_fenced_by_another_node_fails_io_and_can_be_detached(node: Node) 
     attachment = node.attach("/taken")
     direct_write(attachment.device, 0, 1)
     volume = mds_pb2.VolumeRef(id=attachment.volume_id)
-    node.mds("AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, node="other", force=True))
+    node.mds(
+        "AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node("other"), force=True)
+    )
     with pytest.raises(OSError) as raised:
         direct_write(attachment.device, 0, 2)
     assert raised.value.errno == errno.EIO
@@ -226,7 +231,10 @@ def test_synced_file_system_data_survives_fencing(node: Node, kind: str, tmp_pat
     volume = mds_pb2.VolumeRef(id=first.volume_id)
 
     def take(name: str) -> Any:
-        return node.mds("AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, node=name, force=True))
+        return node.mds(
+            "AttachVolume",
+            mds_pb2.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node(name), force=True),
+        )
 
     try:
         log.mount(first.device)
@@ -244,7 +252,9 @@ def test_volume_is_fenced_by_another_machine_with_same_node_name(node: Node) -> 
     attachment = node.attach("/cloned")
     direct_write(attachment.device, 0, 1)
     volume = mds_pb2.VolumeRef(id=attachment.volume_id)
-    granted = node.mds("AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, node=node.name))
+    granted = node.mds(
+        "AttachVolume", mds_pb2.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node(node.name))
+    )
 
     async def clone() -> None:
         cluster = Cluster(load_client_config(node.client), host="a clone")

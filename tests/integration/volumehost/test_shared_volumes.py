@@ -34,6 +34,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import is_alive
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import BLOCK_SIZE, GiB
 from testkit.docs.documents import ROOT, blocks
@@ -130,7 +131,9 @@ async def devices(playground: Playground, nodes: list[ClusterNode]) -> AsyncIter
         if not nodes[0].devices_used:
             await namespace.CreateVolume(mds.CreateVolumeRequest(path="/disk", size=SIZE), timeout=60)
         for node in nodes:
-            request = mds.AttachVolumeRequest(volume={"path": "/disk"}, node=node.name, sharing=mds.SHARING_EXPLICIT)
+            request = mds.AttachVolumeRequest(
+                volume={"path": "/disk"}, holder=holder_messages.for_node(node.name), sharing=mds.SHARING_EXPLICIT
+            )
             granted = await namespace.AttachVolume(request, timeout=60)
             made.append(Device(node, node.attach(granted.volume.id, epoch=granted.epoch, shared=True)))
     await made[0].acquire()

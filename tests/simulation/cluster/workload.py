@@ -18,6 +18,7 @@ from curve_storage.errors import (
     ResourceExhausted,
 )
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, GiB
 from tests.simulation.cluster.checker import BLOCK, SECTOR, History, Operation, Unit, Writer, pattern
 from tests.simulation.cluster.world import ClientMachine, World
@@ -374,7 +375,9 @@ class Director(ClientMachine):
                 self.world.counts["disks activated"] += 1
 
     async def attach(self, cluster: Cluster, volume: Volume, node: Node) -> None:
-        request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=volume.path), node=node.process.name, force=True)
+        request = pb.AttachVolumeRequest(
+            volume=pb.VolumeRef(path=volume.path), holder=holder_messages.for_node(node.process.name), force=True
+        )
         self.world.note("director", f"attaches {volume.path} to {node.process.name}")
         unaware = self.world.storm and self.world.rng.random() < 0.6
         if volume.holder is not None and not self.world.calm and unaware:
@@ -470,7 +473,9 @@ class Director(ClientMachine):
     async def _verify(self, cluster: Cluster) -> None:
         """Attach each volume to a new writer and read every used block once more."""
         for volume in self.volumes:
-            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=volume.path), node="director", force=True)
+            request = pb.AttachVolumeRequest(
+                volume=pb.VolumeRef(path=volume.path), holder=holder_messages.for_node("director"), force=True
+            )
             reply: Any = await self.persist(
                 lambda request=request: cluster.mds.namespace.AttachVolume(request, timeout=10)
             )  # type: ignore[misc]

@@ -16,9 +16,9 @@ from curve_storage.fs.objectserver import daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
 from curve_storage.fs.protocol.requests.base import SCOPE
+from curve_storage.model.holder import Holder, ObjectServerHolder
 from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
-from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import metrics
 from curve_storage.units import CHUNK_SIZE, GiB
@@ -77,8 +77,13 @@ class ObjectServers:
     def holder(self) -> Process:
         """Return the machine to which the volume is attached, or the first machine if that is not known."""
         term = self.world.term()
-        node = term.namespace.find("/store", 0).attached_node if term else ""
-        return self.machines[address_of(node).partition(":")[0] or SERVERS[0]]
+        holder = term.namespace.find("/store", 0).holder if term else None
+        return self.machines[_machine_of(holder) or SERVERS[0]]
+
+
+def _machine_of(holder: Holder | None) -> str:
+    """Return the machine of a holder that is an object server, and otherwise an empty string."""
+    return holder.address.partition(":")[0] if isinstance(holder, ObjectServerHolder) else ""
 
 
 def patch_servers(patch: pytest.MonkeyPatch) -> None:
@@ -129,7 +134,7 @@ class Scenario(ClientMachine):
     def attachment(self) -> tuple[str, int]:
         """Return the name of the machine to which the volume is attached, and the volume's epoch."""
         entry = self.world.term().namespace.find("/store", 0)
-        return address_of(entry.attached_node).partition(":")[0], entry.epoch
+        return _machine_of(entry.holder), entry.epoch
 
     def cut(self, near: Iterable[str], far: Iterable[str]) -> None:
         self.world.network.set_cut({link for one in near for other in far for link in ((one, other), (other, one))})

@@ -350,7 +350,7 @@ async def test_volume_that_should_be_encrypted_is_never_published_as_plain(admin
     plain = await create("plain")
     with pytest.raises(FailedPrecondition, match="has no key"):
         await publish(plain, like=secret)
-    assert not (await backend.get(plain.volume_id)).attached_node
+    assert not (await backend.get(plain.volume_id)).HasField("holder")
     await publish(secret, like=secret)
     await publish(plain, like=plain)
 

@@ -29,6 +29,7 @@ from curve_storage.mds.api import restore_service
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
 from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import instant_restore
@@ -467,7 +468,10 @@ async def test_restores_share_one_limit_on_the_pages_in_memory(admin: Administra
 @simulated
 async def test_node_can_fetch_only_for_its_own_volume(admin: Administrator) -> None:
     _, _, task = await paused_restore(admin)
-    await admin.call(admin.mds.namespace.AttachVolume, mds_pb2.AttachVolumeRequest(volume=NEW, node="owner"))
+    await admin.call(
+        admin.mds.namespace.AttachVolume,
+        mds_pb2.AttachVolumeRequest(volume=NEW, holder=holder_messages.for_node("owner")),
+    )
     request = backups_pb2.FetchRequest(volume_id=task.volume_id, length=BLOCK_SIZE)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(restore_service, "calling_node", lambda: "owner")
@@ -606,7 +610,7 @@ async def use_during_crashes(seed: int, admin: Administrator) -> None:
     await admin.until("the volume exists", lambda: machine.results)
 
     async def move_to(node: int) -> BlockVolume:
-        request = mds_pb2.AttachVolumeRequest(volume=NEW, node=f"node{node}", force=True)
+        request = mds_pb2.AttachVolumeRequest(volume=NEW, holder=holder_messages.for_node(f"node{node}"), force=True)
         epoch = (await admin.call(admin.mds.namespace.AttachVolume, request)).epoch
         return await BlockVolume.open(admin.connection, path="/new", epoch=epoch)
 

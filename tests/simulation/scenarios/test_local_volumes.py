@@ -16,6 +16,7 @@ from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFoun
 from curve_storage.mds import health
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from tests.simulation.cluster.administrator import Administrator, run_to_end
@@ -165,7 +166,7 @@ def test_lost_node_delays_neither_fencing_nor_removal_nor_key_rotation_of_replic
         devices = []
         volumes = []
         for path in ("/local", "/other"):
-            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=path), node="node")
+            request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=path), holder=holder_messages.for_node("node"))
             volumes.append((await admin.call(admin.mds.namespace.AttachVolume, request)).volume.id)
             devices.append(await admin.open(path))
             await devices[-1].write(0, b"a" * BLOCK_SIZE)

@@ -11,6 +11,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
+from curve_storage.rpc import holder_messages
 from curve_storage.units import GiB
 from tests.simulation.cluster.scripted import WRITE, Script, drain, scripted
 from tests.simulation.cluster.steady_load import retry_until_ready
@@ -23,7 +24,9 @@ async def life_of_a_volume(cluster: Cluster) -> None:
     await retry_until_ready(lambda: namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5))
     await namespace.ExtendVolume(pb.ExtendVolumeRequest(volume=volume, size=2 * GiB), timeout=5)
     for node, offset in (("a", 0), ("b", GiB)):
-        reply = await namespace.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=node, force=True), timeout=10)
+        reply = await namespace.AttachVolume(
+            pb.AttachVolumeRequest(volume=volume, holder=holder_messages.for_node(node), force=True), timeout=10
+        )
         device = await BlockVolume.open(cluster, path="/new", epoch=reply.epoch, timeout=None)
         await device.write(offset, b"x" * WRITE)
         assert bytes(await device.read(0, WRITE)) == b"x" * WRITE

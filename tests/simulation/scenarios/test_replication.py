@@ -18,10 +18,13 @@ from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, No
 from curve_storage.mds.snapshots import registry
 from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.view.space_reserve import SpaceReserve
+from curve_storage.model.holder import ReplicationHolder
+from curve_storage.model.standby_content import PointId, Reverting
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.replication import blocks, format, runner, transfer, volumes
 from curve_storage.snapshotclone.replication.metrics import ReplicationMetrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
@@ -89,7 +92,9 @@ def heal(site: Site) -> None:
 
 
 def attach(site: Site, key: str, **options: Any) -> None:
-    request = mds_pb2.AttachVolumeRequest(volume=VolumeRef(path=site.path(key)), node="n1", **options)
+    request = mds_pb2.AttachVolumeRequest(
+        volume=VolumeRef(path=site.path(key)), holder=holder_messages.for_node("n1"), **options
+    )
     site.call(site.admin.mds.namespace.AttachVolume, request)
 
 
@@ -158,11 +163,12 @@ def test_planned_move_loses_nothing_and_deletion_leaves_only_the_volumes() -> No
         ):
             with pytest.raises(FailedPrecondition, match=r"standby copy.*curve replication promote shop"):
                 misuse()
-        delayed = snapshots_pb2.CreateRequest(volumes=[data], name="late", holder="replication:shop:old")
+        earlier = holder_messages.encode(ReplicationHolder("shop", Reverting("old")))
+        delayed = snapshots_pb2.CreateRequest(volumes=[data], name="late", holder=earlier)
         with pytest.raises(FailedPrecondition, match="no longer attached"):
             a.call(a.admin.mds.snapshots.Create, delayed)
         with pytest.raises(FailedPrecondition, match="no longer attached"):
-            attach(a, "data", from_node=delayed.holder)
+            attach(a, "data", from_holder=delayed.holder)
         assert not a.call(a.admin.mds.admin.ListNodes, mds_pb2.ListNodesRequest()).nodes
 
         b.write(**THIRD)
@@ -174,7 +180,7 @@ def test_planned_move_loses_nothing_and_deletion_leaves_only_the_volumes() -> No
         for site in (a, b):
             site.delete()
             assert not site.snapshots()
-            assert [(each.attached_node, dict(each.labels)) for each in list_volumes(site)] == [("", {})] * 2
+            assert [(each.HasField("holder"), dict(each.labels)) for each in list_volumes(site)] == [(False, {})] * 2
         assert not a.store.objects
 
 
@@ -597,7 +603,7 @@ def test_forged_offer_in_a_plain_store_touches_no_other_volume() -> None:
             uid=f"{victim.id:016x}", key="/victim", description="", size=2 * GiB, pool="../x", encrypted=False,
             properties=VolumeProperties(), is_full=True, has_changes=True,
         )  # fmt: skip
-        offer = format.Offer(point=format.PointId(999, state.id, "0" * 8), base=None, volumes=(forged,))
+        offer = format.Offer(point=PointId(999, state.id, "0" * 8), base=None, volumes=(forged,))
         a.store.objects[path] = format.seal(replace(state, offer=offer), path, Sealer())
         path = f"data-shop-{primary}/{format.changes_name(offer.id, forged.uid, 0)}"
         changes = format.Changes(2 * GiB, [format.Extent(0, BLOCK_SIZE, b"!" * BLOCK_SIZE)])
@@ -924,7 +930,7 @@ def test_forged_counter_does_no_lasting_harm(field: str) -> None:
         highest = 2**64 - 1
         a.stop()
         state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
-        forged = highest if field == "term" else (format.PointId(highest, state.id, "0" * 8),)
+        forged = highest if field == "term" else (PointId(highest, state.id, "0" * 8),)
         a.store.objects[path] = format.seal(replace(state, offer=None, **{field: forged}), path, Sealer())
         b.apply(pb.ROLE_PRIMARY, force=b.status().force_token)
         b.until(lambda: b.status().role == pb.ROLE_PRIMARY, 5)

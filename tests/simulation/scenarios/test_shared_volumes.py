@@ -15,6 +15,7 @@ from curve_storage.block.client.shared_volume import MIN_TURN_SECONDS, SharedVol
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, PermissionDenied
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator
 from tests.simulation.cluster.faults import Faults
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.timeout(600 + 2 * ROUNDS)
 
 
 async def attach(admin: Administrator, node: str, sharing: int = pb.SHARING_EXPLICIT) -> pb.AttachVolumeReply:
-    request = pb.AttachVolumeRequest(volume=VOLUME, node=node, sharing=sharing)
+    request = pb.AttachVolumeRequest(volume=VOLUME, holder=holder_messages.for_node(node), sharing=sharing)
     return await admin.call(admin.mds.namespace.AttachVolume, request)
 
 
@@ -223,7 +224,9 @@ async def test_snapshots_and_expansion_work_across_a_change_of_owner(admin: Admi
     assert (await first.refresh(), await read(first, 2 * GiB)) == (3 * GiB, B)
     await admin.expect({"/v@s": "aaa.", "/v": "bab."})
 
-    await admin.call(admin.mds.namespace.ReleaseVolume, pb.ReleaseVolumeRequest(volume=VOLUME, node="b"))
+    await admin.call(
+        admin.mds.namespace.ReleaseVolume, pb.ReleaseVolumeRequest(volume=VOLUME, holder=holder_messages.for_node("b"))
+    )
     assert await fails(admin.rollback("/v@s"), InUse), "a node without ownership still uses the volume"
     await admin.call(admin.mds.namespace.ReleaseVolume, pb.ReleaseVolumeRequest(volume=VOLUME))
     await admin.rollback("/v@s")

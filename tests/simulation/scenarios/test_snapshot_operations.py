@@ -27,6 +27,7 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import MessageType
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
@@ -339,7 +340,9 @@ def test_restore_of_a_backup_with_a_pending_operation_keeps_later_writes(
         await admin.write(path, "b..b")
         async with AsyncExitStack() as writers:
             if name == "clone that is reattached":
-                request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node="node")
+                request = mds_pb2.AttachVolumeRequest(
+                    volume=mds_pb2.VolumeRef(path=path), holder=holder_messages.for_node("node")
+                )
                 epoch = (await admin.call(admin.mds.namespace.AttachVolume, request)).volume.epoch
                 writers.push_async_callback((await BlockVolume.open(admin.connection, path=path, epoch=epoch)).close)
             await admin.restore_metadata(backups[0])
@@ -383,7 +386,10 @@ async def test_restore_right_after_a_power_failure_keeps_every_acknowledged_chan
             await admin.call(namespace.RenameVolume, mds_pb2.RenameVolumeRequest(volume=ref(path=old), target_path=new))
         await admin.call(namespace.UpdateVolume, mds_pb2.UpdateVolumeRequest(volume=ref(path="/a"), labels={"k": "v"}))
         await admin.call(namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=ref(path="/a"), size=5 * GiB))
-        await admin.call(namespace.AttachVolume, mds_pb2.AttachVolumeRequest(volume=ref(path="/b"), node="node"))
+        await admin.call(
+            namespace.AttachVolume,
+            mds_pb2.AttachVolumeRequest(volume=ref(path="/b"), holder=holder_messages.for_node("node")),
+        )
         await admin.call(namespace.RecoverVolume, mds_pb2.RecoverVolumeRequest(volume=ref(path="/recovered")))
         await admin.call(namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=ref(path="/trashed")))
         await admin.call(namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/never-written", size=GiB))
@@ -433,7 +439,7 @@ async def test_writer_that_misses_the_restore_loses_no_write_to_a_segment_withou
     await admin.restore_metadata(backup)
     await writer.write(GiB, b"a" * BLOCK_SIZE)
     await admin.expect({"/v": "...a"})
-    request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), node="other")
+    request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), holder=holder_messages.for_node("other"))
     await admin.call(admin.mds.namespace.AttachVolume, request)
     with pytest.raises(Fenced):
         await writer.write(GiB, b"b" * BLOCK_SIZE)

@@ -10,6 +10,7 @@ import pytest
 from curve_storage.cli.commands.attach import _detach
 from curve_storage.errors import InUse, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.rpc import holder_messages
 
 
 class Node:
@@ -41,7 +42,9 @@ class Node:
             raise Unavailable("no MDS answered")
         if request.volume.path not in self.paths:
             raise NotFound("no such volume")
-        return mds_pb2.VolumeReply(volume=mds_pb2.Volume(id=self.paths[request.volume.path], attached_node="n1"))
+        return mds_pb2.VolumeReply(
+            volume=mds_pb2.Volume(id=self.paths[request.volume.path], holder=holder_messages.for_node("n1"))
+        )
 
     async def ReleaseVolume(self, request: Any) -> None:
         self.released.append(request.volume.id)

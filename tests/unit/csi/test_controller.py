@@ -61,8 +61,8 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
 
     async def DeleteVolume(self, request: mds.DeleteVolumeRequest, context: Any) -> mds.Empty:
         volume = self._find(request.volume)
-        if volume.attached_node:
-            raise InUse(f"attached to {volume.attached_node}", where=volume.path)
+        if volume.HasField("holder"):
+            raise InUse(f"attached to {volume.holder.name}", where=volume.path)
         del self.volumes[volume.path]
         return mds.Empty()
 
@@ -78,18 +78,18 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
 
     async def AttachVolume(self, request: mds.AttachVolumeRequest, context: Any) -> mds.AttachVolumeReply:
         volume = self._find(request.volume)
-        if volume.attached_node not in ("", request.node):
-            raise InUse(f"attached to {volume.attached_node}", where=volume.path)
-        if not volume.attached_node:
+        if volume.HasField("holder") and volume.holder != request.holder:
+            raise InUse(f"attached to {volume.holder.name}", where=volume.path)
+        if not volume.HasField("holder"):
             volume.epoch += 1
-        volume.attached_node = request.node
+        volume.holder.CopyFrom(request.holder)
         volume.read_only_attach = request.read_only
         return mds.AttachVolumeReply(volume=volume, epoch=volume.epoch)
 
     async def ReleaseVolume(self, request: mds.ReleaseVolumeRequest, context: Any) -> mds.VolumeReply:
         volume = self._find(request.volume)
-        if request.node in ("", volume.attached_node):
-            volume.attached_node = ""
+        if not request.HasField("holder") or request.holder == volume.holder:
+            volume.ClearField("holder")
         return mds.VolumeReply(volume=volume)
 
     async def ListDirectory(self, request: mds.ListDirectoryRequest, context: Any) -> mds.ListDirectoryReply:

@@ -36,6 +36,7 @@ class FakeCluster:
         self.now = 0.0
         self.stored: dict[str, Any] = {}
         self.held: dict[str, mds.HoldingNode] = {}
+        self.unclaimed_mounts: list[mds.HeldMount] = []
         self.released: list[int] = []
         self.broken_until = 0.0
         self.running = {"n1", "n2", "n3"}
@@ -108,7 +109,7 @@ class FakeCluster:
         del self.stored[path]
 
     async def ListNodes(self, request: Any, timeout: float) -> mds.ListNodesReply:
-        return mds.ListNodesReply(cluster_id="c", nodes=self.held.values())
+        return mds.ListNodesReply(cluster_id="c", nodes=self.held.values(), unclaimed_mounts=self.unclaimed_mounts)
 
     async def ListBrokenVolumes(self, request: Any, timeout: float) -> mds.BrokenVolumes:
         volumes = [mds.BrokenVolume(node="n1", volume_id=1, reason="read-only")] * (self.now < self.broken_until)
@@ -174,10 +175,10 @@ async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: Fak
     world.hold("n1", mounts=[MOUNT])
     await world.watch(world.dead_mounts, 4)
     del world.held["n1"]
-    world.hold("", mounts=[mds.HeldMount(id=MOUNT.id, filesystem=filesystem)])
+    world.unclaimed_mounts.append(mds.HeldMount(id=MOUNT.id, filesystem=filesystem))
     await world.watch(world.dead_mounts, 60)
     assert world.has_pod
-    del world.held[""]
+    world.unclaimed_mounts.clear()
     await world.watch(world.dead_mounts, 120)
     assert not world.has_pod
 

@@ -21,6 +21,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.view.reports import OnlineState
+from curve_storage.model.holder import NodeHolder
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType
 
@@ -28,7 +29,9 @@ Cluster = Any
 
 
 async def attach(cluster: Cluster, path: str, node: str, *, force: bool = False, read_only: bool = False) -> Any:
-    return await cluster.term.attachments.attach(path, 0, node=node, read_only=read_only, force=force, timeout=3)
+    return await cluster.term.attachments.attach(
+        path, 0, holder=NodeHolder(node), read_only=read_only, force=force, timeout=3
+    )
 
 
 async def open_(cluster: Cluster, path: str, *, epoch: int = 0, write: bool = True, host: str = "") -> Any:
@@ -44,17 +47,17 @@ async def allocate(cluster: Cluster, opened: Any, offset: int = 0) -> Any:
 async def test_attach_is_idempotent_and_exclusive(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     first = await attach(pooled, "/a", "n1")
-    assert (first.epoch, first.attached_node) == (1, "n1")
+    assert (first.epoch, first.holder) == (1, NodeHolder("n1"))
     assert (await attach(pooled, "/a", "n1")).epoch == 1
     with pytest.raises(InUse, match="node n1") as caught:
         await attach(pooled, "/a", "n2")
     assert "force" in caught.value.todo
     taken = await attach(pooled, "/a", "n2", force=True)
-    assert (taken.epoch, taken.attached_node) == (2, "n2")
+    assert (taken.epoch, taken.holder) == (2, NodeHolder("n2"))
     # A release by a node that does not hold the volume changes nothing.
-    released = await pooled.term.attachments.release("/a", 0, node="n1")
-    assert released.attached_node == "n2"
-    assert (await pooled.term.attachments.release("/a", 0, node="")).attached_node == ""
+    released = await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
+    assert released.holder == NodeHolder("n2")
+    assert (await pooled.term.attachments.release("/a", 0, holder=None)).holder is None
 
 
 async def test_forced_attach_fences_every_copyset_before_returning(pooled: Cluster) -> None:
@@ -114,7 +117,7 @@ async def test_copyset_is_fenced_before_volume_allocates_first_segment_in_it(poo
     made = await pooled.term.namespace.create_volume("/a", 3 * GiB)
     await attach(pooled, "/a", "n1")
     await open_(pooled, "/a")
-    await pooled.term.attachments.release("/a", 0, node="n1")
+    await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     # The epoch is incremented because the volume was opened for writing in epoch 1.
     assert (await attach(pooled, "/a", "n1")).epoch == 2
     opened = await open_(pooled, "/a")
@@ -203,7 +206,7 @@ async def test_reattach_with_other_access_mode_is_rejected(pooled: Cluster, read
     assert pooled.term.namespace.find("/a", 0) == held
     # A restarted data process reopens the volume in the same way.
     await open_(pooled, "/a", epoch=held.epoch, write=not read_only)
-    await pooled.term.attachments.release("/a", 0, node="n1")
+    await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     assert (await attach(pooled, "/a", "n1", read_only=not read_only)).read_only_attach is not read_only
 
 
@@ -233,11 +236,11 @@ async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluste
     monitor = pooled.term.context.monitor
     presence = pooled.term.node_liveness
     await pooled.term.namespace.create_volume("/b", GiB)
-    await pooled.term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=5)
+    await pooled.term.attachments.attach("/b", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=5)
     presence.record_contact("n1")
     pooled.clock.advance(31)
     pooled.term.resume(30)
-    assert presence.holders()["n1"].silent == pytest.approx(1)
+    assert presence.holdings()["n1"].silent == pytest.approx(1)
     assert {monitor.online(each, pooled.clock.monotonic()) for each in monitor.servers} == {OnlineState.ONLINE}
     assert not await pooled.term.sessions.expire()
     pooled.clock.advance(30)
@@ -398,7 +401,7 @@ async def test_machine_can_reopen_with_original_attach_epoch(pooled: Cluster) ->
     assert seen[0] == seen[1] < seen[2] == seen[3] < seen[4]
     assert (await open_(pooled, "/a", epoch=epoch, host="machine-3", write=False)).session.epoch == seen[4]
     # After release and reattach, any machine may open the volume.
-    await pooled.term.attachments.release("/a", 0, node="node-2")
+    await pooled.term.attachments.release("/a", 0, holder=NodeHolder("node-2"))
     again = await attach(pooled, "/a", "node-2")
     assert again.epoch > seen[4]
     with pytest.raises(Fenced):
@@ -420,7 +423,7 @@ async def test_write_token_is_not_valid_after_attach_to_another_node(pooled: Clu
     tokens = []
     with suppress(InvalidArgument):
         tokens.append((await pooled.term.attachments.refresh(made.id, f"w.1.0.{0:016x}", "n1")).token)
-    await pooled.term.attachments.release("/a", 0, node="n1")
+    await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     epoch = (await attach(pooled, "/a", "n2")).epoch
     assert not [token for token in tokens if f"|{epoch}|rw|".encode() in token]
 

@@ -18,6 +18,7 @@ from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.view.reports import DiskState, ServerReport
 from curve_storage.model.feature_level import LEVEL
+from curve_storage.model.holder import NodeHolder
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.support.memory_store import MemoryStore
@@ -55,7 +56,7 @@ async def refused(cluster: Cluster, path: str) -> None:
     stored = dict(cluster.pairs)
     for work in (
         cluster.term.version_guard.wait_confirmed(0),
-        cluster.term.attachments.attach(path, 0, node="n9", read_only=False, force=True, timeout=1),
+        cluster.term.attachments.attach(path, 0, holder=NodeHolder("n9"), read_only=False, force=True, timeout=1),
         cluster.term.namespace.create_volume("/new", GiB),
         cluster.term.namespace.delete(path, 0, force=True),
     ):
@@ -71,7 +72,7 @@ async def test_outdated_etcd_backup_is_refused_until_newest_data_returns(pooled:
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
     backup = dict(pooled.pairs)
-    await pooled.term.attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=1)
+    await pooled.term.attachments.attach("/a", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=1)
     await changed(pooled)
     newest = dict(pooled.pairs)
     await restore(pooled, backup)
@@ -82,7 +83,7 @@ async def test_outdated_etcd_backup_is_refused_until_newest_data_returns(pooled:
     await restore(pooled, newest)
     await pooled.beats()
     await pooled.term.version_guard.wait_confirmed(0)
-    assert pooled.term.namespace.find_volume("/a", 0).attached_node == "n1"
+    assert pooled.term.namespace.find_volume("/a", 0).holder == NodeHolder("n1")
 
 
 async def test_leader_reloads_when_newest_metadata_returns(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -314,7 +315,9 @@ async def test_ids_are_not_reused_after_undetected_rollback(mini: type[Cluster],
     entry = await cluster.term.namespace.create_volume("/a", GiB)
 
     async def use(node: str) -> tuple[int, int, int]:
-        attach = cluster.term.attachments.attach("/a", 0, node=node, read_only=False, force=True, timeout=1)
+        attach = cluster.term.attachments.attach(
+            "/a", 0, holder=NodeHolder(node), read_only=False, force=True, timeout=1
+        )
         epoch = (await attach).epoch
         open_ = cluster.term.attachments.open("/a", 0, epoch=epoch, write=True, client=node, timeout=1)
         session = (await open_).session
@@ -498,4 +501,4 @@ async def test_attach_fails_when_copyset_has_newer_epoch_than_metadata(pooled: C
 
     pooled.before_frame = refuse
     with pytest.raises(FailedPrecondition, match="newer writer than the metadata"):
-        await pooled.term.attachments.attach("/a", 0, node="n1", read_only=False, force=True, timeout=1)
+        await pooled.term.attachments.attach("/a", 0, holder=NodeHolder("n1"), read_only=False, force=True, timeout=1)

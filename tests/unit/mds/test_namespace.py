@@ -18,6 +18,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.state.records import DELETING
+from curve_storage.model.holder import NodeHolder
 from curve_storage.units import GiB
 
 Cluster = Any  # At run time, this is conftest.MiniCluster.
@@ -218,10 +219,10 @@ async def test_update_changes_labels_and_throttle(pooled: Cluster) -> None:
 async def test_delete_rejects_attached_or_open_volume(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
-    await term.attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=5)
+    await term.attachments.attach("/a", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=5)
     with pytest.raises(InUse, match="attached to node n1"):
         await term.namespace.delete("/a", 0, force=True)
-    await term.attachments.release("/a", 0, node="n1")
+    await term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     opened = await term.attachments.open("/a", 0, epoch=0, write=True, client="host/1", timeout=5)
     with pytest.raises(InUse, match="host/1"):
         await term.namespace.delete("/a", 0, force=False)

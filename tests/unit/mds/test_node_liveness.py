@@ -9,7 +9,7 @@ import pytest
 from curve_storage.errors import FailedPrecondition, Fenced, PermissionDenied, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import MountRecord
-from curve_storage.mds.volumes.attachment import attached_by
+from curve_storage.model.holder import NodeHolder
 from curve_storage.rpc.overload import MAX_STRETCH, MIN_LATE_CALLS, OverloadDetector
 from curve_storage.units import GiB
 
@@ -19,7 +19,9 @@ Cluster = Any  # At run time, this is conftest.MiniCluster.
 async def written(cluster: Cluster, path: str, node: str) -> Any:
     term = cluster.term
     await term.namespace.create_volume(path, GiB)
-    await term.attachments.attach(path, 0, node=node, read_only=False, force=False, timeout=3, by="driver")
+    await term.attachments.attach(
+        path, 0, holder=NodeHolder(node), read_only=False, force=False, timeout=3, by="driver"
+    )
     opened = await term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=3)
     await term.segments.allocate(opened.entry.id, 0, session=opened.session.id, epoch=opened.session.epoch, timeout=3)
     term.node_liveness.record_session_contact(opened.entry, opened.session)
@@ -42,16 +44,16 @@ async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds
         await term.attachments.refresh(a.entry.id, a.session.id)
     for other in (b, c):
         await term.attachments.refresh(other.entry.id, other.session.id)
-    assert len(term.node_liveness.holders()["n1"].volumes) == 2, "it stays the holder"
+    assert len(term.node_liveness.holdings()["n1"].volumes) == 2, "it stays the holder"
 
 
 async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -> None:
     opened = await written(pooled, "/a", "n1")
     await pooled.beats(40)
-    assert pooled.term.node_liveness.holders()["n1"].silent == 40
+    assert pooled.term.node_liveness.holdings()["n1"].silent == 40
     term = await pooled.lead()
     await pooled.beats(5)
-    assert term.node_liveness.holders()["n1"].silent <= 5
+    assert term.node_liveness.holdings()["n1"].silent <= 5
     with pytest.raises(FailedPrecondition):
         await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
 
@@ -108,8 +110,8 @@ async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled:
     reader = await term.attachments.open("/a", 0, epoch=0, write=False, client="c", timeout=3)
     term.node_liveness.record_session_contact(reader.entry, reader.session)
     await term.namespace.create_volume("/b", GiB)
-    await term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=3)
-    assert term.node_liveness.holders()["n1"].silent == 10
+    await term.attachments.attach("/b", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=3)
+    assert term.node_liveness.holdings()["n1"].silent == 10
 
 
 async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
@@ -125,18 +127,20 @@ async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
     assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, 2)}
 
 
-async def test_attached_by_label_is_cleared_on_release(pooled: Cluster) -> None:
-    assert attached_by((await written(pooled, "/a", "n1")).entry) == "driver"
+async def test_attached_by_is_cleared_on_release(pooled: Cluster) -> None:
+    assert (await written(pooled, "/a", "n1")).entry.attached_by == "driver"
     attachments = pooled.term.attachments
-    assert (await attachments.release("/a", 0, node="n1")).labels == {}
-    assert attached_by(await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)) == ""
+    assert (await attachments.release("/a", 0, holder=NodeHolder("n1"))).attached_by == ""
+    again = await attachments.attach("/a", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=3)
+    assert again.attached_by == ""
 
 
-async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Cluster) -> None:
+async def test_mount_that_a_restore_has_found_is_listed_without_a_node(pooled: Cluster) -> None:
     term = pooled.term
     await term.context.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
-    (node,) = (await convert.nodes(term.context, term.node_liveness.holders(), 0)).nodes
-    assert (node.name, node.mounts[0].filesystem) == ("", "")
+    reply = await convert.nodes(term.context, term.node_liveness.holdings(), 0)
+    assert not reply.nodes
+    assert [(each.id, each.filesystem) for each in reply.unclaimed_mounts] == [(7, "")]
 
 
 async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cluster) -> None:
@@ -144,12 +148,12 @@ async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cl
     term = pooled.term
     attachments = pooled.term.attachments
     await term.namespace.create_volume("/a", GiB)
-    old = await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)
-    term.node_liveness.holders()
+    old = await attachments.attach("/a", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=3)
+    term.node_liveness.holdings()
     await pooled.beats(30)
     await term.node_liveness.fence("n1", 30, [old.id], 3)
-    await attachments.release("/a", 0, node="n1")
-    new = await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=3)
+    await attachments.release("/a", 0, holder=NodeHolder("n1"))
+    new = await attachments.attach("/a", 0, holder=NodeHolder("n2"), read_only=False, force=False, timeout=3)
     opened = await attachments.open("/a", 0, epoch=new.epoch, write=True, client="c", timeout=3, host="two")
     with pytest.raises(Fenced):
         await attachments.open("/a", 0, epoch=old.epoch, write=True, client="c", timeout=3, host="one")

@@ -30,10 +30,11 @@ from curve_storage.mds.state.records import (
     pack_ids,
 )
 from curve_storage.mds.state.tables import ClusterState, Tables
+from curve_storage.model.holder import NodeHolder
 from tests.support.memory_store import MemoryStore
 
 RECORDS: list[EtcdRecord] = [
-    EntryRecord(id=16, parent=1, name="ä", size=1 << 40, labels={"a": "b"}, epoch=7, attached_node="n"),
+    EntryRecord(id=16, parent=1, name="ä", size=1 << 40, labels={"a": "b"}, epoch=7, holder=NodeHolder("n")),
     EntryRecord(id=17, parent=1, name="d", directory=True),
     SegmentRecord(volume=16, index=3, pool=1, first_chunk=65, copysets=pack_ids([1, 2] * 32)),
     FreedSegmentRecord(volume=16, first_chunk=1, pool=1, copysets=pack_ids([1] * 64)),

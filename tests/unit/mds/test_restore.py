@@ -50,6 +50,7 @@ from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.model.feature_level import LEVEL
+from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, SegmentPart
@@ -114,7 +115,7 @@ class RestoreHarness:
     async def opened(self, path: str, size: int = GiB, node: str = "n1") -> OpenedVolume:
         if self.term.namespace.lookup([path[1:]]) is None:
             await self.term.namespace.create_volume(path, size)
-        await self.term.attachments.attach(path, 0, node=node, read_only=False, force=True, timeout=1)
+        await self.term.attachments.attach(path, 0, holder=NodeHolder(node), read_only=False, force=True, timeout=1)
         opened = await self.term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=1)
         await self.term.facts.record(opened.entry.id, 8)
         return opened
@@ -195,17 +196,19 @@ async def test_live_writer_keeps_its_session_and_segments_after_restore(scene: R
     await scene.restore(backup)
     assert scene.term.sessions.live_writers(opened.entry.id) == [opened.session]
     entry = (await scene.term.attachments.refresh(opened.entry.id, opened.session.id)).entry
-    assert (entry.attached_node, entry.size, scene.found) == ("n2", 4 * GiB, [])
+    assert (entry.holder, entry.size, scene.found) == (NodeHolder("n2"), 4 * GiB, [])
     assert scene.term.context.tables.segments[entry.id] == {1: written, 2: unwritten}
     with pytest.raises(InUse):
-        await scene.term.attachments.attach("/a", 0, node="n3", read_only=False, force=False, timeout=1)
+        await scene.term.attachments.attach("/a", 0, holder=NodeHolder("n3"), read_only=False, force=False, timeout=1)
 
 
 async def test_restore_fences_a_writer_whose_takeover_was_interrupted(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
     await scene.write(opened, 0, 5)
     backup = dict(scene.cluster.pairs)
-    taken = await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=True, timeout=1)
+    taken = await scene.term.attachments.attach(
+        "/a", 0, holder=NodeHolder("n2"), read_only=False, force=True, timeout=1
+    )
     await scene.restore(backup)
     fenced = {key for _, epoch, key in scene.cluster.fences() if epoch > taken.epoch}
     assert fenced == scene.term.context.tables.copysets.keys()
@@ -245,8 +248,8 @@ async def test_facts_move_to_another_copyset_only_if_no_home_answers(scene: Rest
         assert len(tables.homes[volume].copysets) == homes
     scene.silent.clear()
     await scene.restore(backup)
-    assert scene.term.namespace.find_volume("/a", 0).attached_node == "n3"
-    await scene.term.attachments.release("/a", 0, node="")
+    assert scene.term.namespace.find_volume("/a", 0).holder == NodeHolder("n3")
+    await scene.term.attachments.release("/a", 0, holder=None)
     await scene.cluster.beats(int(scene.cluster.config.session_ttl))
     await scene.term.namespace.delete("/a", 0, force=True)
     await scene.term.garbage_collector.run_once()
@@ -409,7 +412,7 @@ async def test_interrupted_restore_of_swapped_paths_and_a_rollback_is_repeated(
     volume = (await scene.write(volumes[0], 0, 0)).volume
     backup = dict(scene.cluster.pairs)
     (snapshot,) = await term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
-    await term.attachments.release("/a", 0, node="")
+    await term.attachments.release("/a", 0, holder=None)
     await term.attachments.close(volume, volumes[0].session.id)
     await term.clones.rollback(volume, snapshot.sn, "", 1)
     tables = term.context.tables
@@ -770,4 +773,4 @@ async def test_incomplete_fence_keeps_the_attachment_exclusive(scene: RestoreHar
     with pytest.raises(Unavailable):
         await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="new")
     with pytest.raises(InUse):
-        await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
+        await attachments.attach("/a", 0, holder=NodeHolder("n2"), read_only=False, force=False, timeout=1)

@@ -8,6 +8,7 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, Fenced, InUse, PermissionDenied
 from curve_storage.mds.state.records import EntryRecord
+from curve_storage.model.holder import NodeHolder
 from curve_storage.units import GiB
 
 
@@ -32,7 +33,7 @@ async def test_only_a_node_with_a_writable_attachment_can_acquire(term: Any) -> 
     for node in ("reader", "stranger"):
         with pytest.raises(PermissionDenied):
             await acquire(term, node)
-    assert (await acquire(term, "writer")).attached_node == "writer"
+    assert (await acquire(term, "writer")).holder == NodeHolder("writer")
 
 
 async def test_node_cannot_get_a_write_token_by_imitating_the_owner(term: Any) -> None:
@@ -53,7 +54,7 @@ async def test_node_cannot_get_a_write_token_by_imitating_the_owner(term: Any) -
 
 async def test_kinds_of_attachment_cannot_be_mixed(term: Any) -> None:
     async def attach_alone() -> None:
-        await term.attachments.attach("/v", 0, node="a", read_only=False, force=True, timeout=3)
+        await term.attachments.attach("/v", 0, holder=NodeHolder("a"), read_only=False, force=True, timeout=3)
 
     await share(term, "a")
     with pytest.raises(InUse, match="with explicit write ownership"):
@@ -62,7 +63,7 @@ async def test_kinds_of_attachment_cannot_be_mixed(term: Any) -> None:
         await share(term, "a", read_only=True)
     with pytest.raises(InUse, match="shared by the nodes a"):
         await attach_alone()
-    await term.attachments.release("/v", 0, node="a")
+    await term.attachments.release("/v", 0, holder=NodeHolder("a"))
     await attach_alone()
     with pytest.raises(InUse, match="node a alone"):
         await share(term, "b")

@@ -21,6 +21,7 @@ from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import SnapshotRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume
+from curve_storage.model.holder import NodeHolder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
@@ -172,7 +173,7 @@ async def test_only_the_attached_node_sees_and_confirms_a_flush(
 ) -> None:
     monkeypatch.setattr(flushes, "FLUSH_TIMEOUT_SECONDS", 60 if node == "own" else 0.2)
     term = pooled.term
-    await term.attachments.attach("", volume, node="own", read_only=False, force=False, timeout=5)
+    await term.attachments.attach("", volume, holder=NodeHolder("own"), read_only=False, force=False, timeout=5)
     await open_writer(pooled, volume)
     taking = asyncio.ensure_future(take(pooled, volume))
     requests = await term.flushes.poll("machine", "own", [], 60)

@@ -25,6 +25,7 @@ from curve_operator.status.events import transitions
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.model.feature_level import LEVEL
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.units import GiB
 from tests.support.filesystem_harness import EMPTY, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied
@@ -32,7 +33,7 @@ from tests.unit.operator.plan_view import applied
 PAIR = ("Deployment", "shared-objects")
 PATH = "/object-stores/shared"
 NEW = StoreVolume(7, PATH, 10 * GiB, "shared")
-VOLUME = replace(NEW, data="5", holder="objects@10.0.0.1:6900/ab")
+VOLUME = replace(NEW, data="5", holder=ObjectServerHolder("10.0.0.1:6900", "ab"))
 NOTHING = ReportedState(cluster_id="c-1")
 HERE = {"stores": "here"}
 

@@ -12,8 +12,9 @@ import pytest
 from msgspec import structs
 
 from curve_storage.errors import Corruption
+from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication import decide
-from curve_storage.snapshotclone.replication.format import Changes, Damage, Extent, Offer, PointId, Role, State
+from curve_storage.snapshotclone.replication.format import Changes, Damage, Extent, Offer, Role, State
 
 Content = frozenset[int]
 

@@ -7,7 +7,6 @@ import socket
 import pytest
 
 from curve_storage.fs.objectserver.config import ObjectServerConfig
-from curve_storage.objectstore.protocol import address_of, holder_name
 from curve_storage.system.network import host_of, join_address, listen_arguments, with_brackets
 from curve_storage.wire.channel import split_address
 
@@ -24,7 +23,7 @@ def test_address_is_joined_and_split(host: str, address: str) -> None:
 
 def test_object_server_advertises_an_ipv6_pod_address_in_brackets() -> None:
     config = ObjectServerConfig.model_validate({"data": "/data", "advertise": "fd00::1:6900"})
-    assert address_of(holder_name(config.advertise, "1")) == "[fd00::1]:6900"
+    assert config.advertise == "[fd00::1]:6900"
 
 
 def test_specific_host_is_not_widened() -> None:

@@ -21,7 +21,7 @@ from curve_operator.planning import manifests, mds_spread
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.model.feature_level import LEVEL
-from curve_storage.objectstore.protocol import address_of
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.system.network import host_of
 from curve_storage.units import parse_size
 
@@ -157,7 +157,8 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
 
 def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
     """Delete the standby object server pod if it shares a node with the active one while another node is free."""
-    active = host_of(address_of(observed.volume.holder)) if observed.volume else ""
+    holder = observed.volume.holder if observed.volume else None
+    active = host_of(holder.address) if isinstance(holder, ObjectServerHolder) else ""
     others = [pod for pod in observed.live_pods if (pod.get("status") or {}).get("podIP") != active]
     steady = sum(
         is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.MOVE_INTERVAL for pod in observed.live_pods

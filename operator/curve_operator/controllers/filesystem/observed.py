@@ -15,6 +15,7 @@ from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.model.holder import Holder
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 DELETED = "deleted"
@@ -58,7 +59,7 @@ class StoreVolume:
         size: The size in bytes.
         store_of: The name of the file system whose object store it is. Empty if the label is missing.
         data: That file system's ID once it has been created, or DELETED. Empty if the label is missing.
-        holder: The client to which it is attached.
+        holder: What it is attached to, which is normally the active object server.
         trashed: Whether it is in the trash.
     """
 
@@ -67,7 +68,7 @@ class StoreVolume:
     size: int
     store_of: str = ""
     data: str = ""
-    holder: str = ""
+    holder: Holder | None = None
     trashed: bool = False
     pool: str = DEFAULT_POOL
 

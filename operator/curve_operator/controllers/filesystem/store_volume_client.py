@@ -15,9 +15,11 @@ from curve_operator.controllers.filesystem.actions import (
 )
 from curve_operator.controllers.filesystem.observed import ReportedState, StoreVolume
 from curve_storage.errors import CurveError, NotFound
+from curve_storage.model.holder import OperatorHolder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 
 DATA_LABEL = "filesystem-id"
@@ -85,8 +87,9 @@ async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
             volume = pb.VolumeRef(id=call.id)
             # A forced attach ends the session of an object server that was killed or cut off. It fails if no
             # chunkserver is reachable, and the session then has to expire.
+            holder = holder_messages.encode(OperatorHolder())
             with suppress(CurveError):
-                await service.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=names.FIELD_MANAGER, force=True))
+                await service.AttachVolume(pb.AttachVolumeRequest(volume=volume, holder=holder, force=True))
             await service.ReleaseVolume(pb.ReleaseVolumeRequest(volume=volume))
             await service.DeleteVolume(pb.DeleteVolumeRequest(volume=volume))
 
@@ -102,5 +105,12 @@ async def _get(mds: MdsClient, reference: pb.VolumeRef) -> pb.Volume | None:
 def _volume(item: pb.Volume) -> StoreVolume:
     store_of, data = (item.labels.get(key, "") for key in (VOLUME_LABEL, DATA_LABEL))
     return StoreVolume(
-        item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms), item.pool
+        item.id,
+        item.path,
+        item.size,
+        store_of,
+        data,
+        holder_messages.decode(item.holder),
+        bool(item.deleted_ms),
+        item.pool,
     )

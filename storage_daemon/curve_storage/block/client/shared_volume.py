@@ -35,6 +35,7 @@ from curve_storage.errors import (
     Unauthenticated,
 )
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.telemetry import logs
 
 MIN_TURN_SECONDS = 1.0
@@ -259,7 +260,7 @@ class SharedVolume:
     async def _take_turn(self, session: BlockVolume) -> None:
         """Wait for the end of the owner's turn, then ask for ownership. Do nothing if `session` has ended by then."""
         async with self._acquiring:
-            if not session.fenced and self._volume.attached_node:
+            if not session.fenced and holder_messages.is_held(self._volume):
                 await asyncio.sleep(max(0.0, self._opened_at + MIN_TURN_SECONDS - self._cluster.clock.monotonic()))
             if not session.fenced:
                 await self._request_ownership(session)
@@ -344,7 +345,7 @@ class SharedVolume:
         open_volume = partial(
             BlockVolume.open, self._cluster, volume_id=volume.id, epoch=volume.epoch, shared_node=node
         )
-        if volume.attached_node == node:
+        if volume.holder == holder_messages.for_node(node):
             # The owner may be another machine with the same node name.
             with suppress(PermissionDenied):
                 return await open_volume()

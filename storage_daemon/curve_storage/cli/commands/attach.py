@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from curve_storage.cli.commands.volume import VolumeArgument, attached_nodes, show_volume
+from curve_storage.cli.commands.volume import VolumeArgument, show_volume
 from curve_storage.cli.connect import (
     ConfigOption,
     HostOption,
@@ -22,6 +22,7 @@ from curve_storage.cli.connect import (
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size, styled_state
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
 
@@ -93,7 +94,11 @@ def attach(
         before = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
         granted = await client.namespace.AttachVolume(
             mds_pb2.AttachVolumeRequest(
-                volume=ref, node=node, read_only=read_only, force=force, sharing=_SHARING[shared]
+                volume=ref,
+                holder=holder_messages.for_node(node),
+                read_only=read_only,
+                force=force,
+                sharing=_SHARING[shared],
             ),
             timeout=ATTACH_TIMEOUT,
         )
@@ -108,7 +113,7 @@ def attach(
         try:
             return message_to_dict((await host.Attach(request, timeout=ATTACH_TIMEOUT)).attachment)
         except CurveError:
-            if node not in attached_nodes(message_to_dict(before)):
+            if node not in holder_messages.list_nodes(before):
                 # The device was not created, so release the volume to let another node attach it immediately.
                 await _release(client, granted.volume.id, node)
             raise
@@ -120,7 +125,7 @@ def attach(
 async def _release(client: MdsClient, volume_id: int, node: str) -> None:
     try:
         await client.namespace.ReleaseVolume(
-            mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), node=node)
+            mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), holder=holder_messages.for_node(node))
         )
     except NotFound:
         # The volume no longer exists, for example because its pool was abandoned.
@@ -171,7 +176,7 @@ async def _detach(
     volume_id = await _find_attached_id(host, volume)
     if volume_id is None:
         known = (await client.namespace.GetVolume(lookup)).volume
-        nodes = attached_nodes(message_to_dict(known))
+        nodes = holder_messages.list_nodes(known)
         if node not in nodes:
             raise NotFound(
                 "the volume is not attached to this node",
@@ -216,7 +221,8 @@ def extend(
 
     async def work(client: MdsClient) -> dict[str, Any]:
         request = mds_pb2.ExtendVolumeRequest(volume=volume_ref(volume), size=wanted)
-        data = message_to_dict((await client.namespace.ExtendVolume(request)).volume)
+        extended = (await client.namespace.ExtendVolume(request)).volume
+        data = message_to_dict(extended)
         if data["size"] > wanted:
             raise FailedPrecondition(
                 f"cannot extend the volume to {format_size(wanted)}: it is already larger, at "
@@ -224,20 +230,19 @@ def extend(
                 where=data["path"],
                 todo="Specify the new total size, not the amount to add",
             )
-        if attached_nodes(data):
-            await _resize_here(data)
+        if nodes := holder_messages.list_nodes(extended):
+            await _resize_here(data, nodes)
         return data
 
-    async def _resize_here(data: dict[str, Any]) -> None:
+    async def _resize_here(data: dict[str, Any], nodes: list[str]) -> None:
         try:
             host = connect_volume_host(host_socket)
-            if await _node_name(host) in attached_nodes(data):
+            if await _node_name(host) in nodes:
                 request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
                 await host.Resize(request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
-            nodes = ", ".join(attached_nodes(data))
             print(
-                f"note: could not resize the device on node {nodes} from this machine: {error}",
+                f"note: could not resize the device on node {', '.join(nodes)} from this machine: {error}",
                 file=sys.stderr,
             )
 

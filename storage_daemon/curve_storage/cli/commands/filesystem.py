@@ -83,7 +83,7 @@ COLUMNS = (
 )
 MOUNT_COLUMNS = (
     Column("ID", lambda r: r["id"]),
-    Column("NODE", lambda r: r["node"]),
+    Column("NODE", lambda r: r["node"] or "unknown"),
     Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
     Column("MOUNTED", lambda r: short_time(r["mounted"])),
 )

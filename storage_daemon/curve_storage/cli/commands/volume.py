@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
 from curve_storage.model import volume_properties
+from curve_storage.model.holder import Holder, describe_holder, get_node_name
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
 
@@ -37,7 +40,7 @@ COLUMNS = (
     Column("ALLOCATED", lambda r: _space(r, "allocated"), right=True),
     Column("HELD", lambda r: _space(r, "held"), right=True),
     Column("POOL", lambda r: r["pool"]),
-    Column("ATTACHED TO", lambda r: ", ".join(attached_nodes(r))),
+    Column("ATTACHED TO", lambda r: _describe_attachment(r)),
     Column("ENCRYPTED", lambda r: "yes" if r["encrypted"] else ""),
     Column("OWNER", lambda r: r["owner"]),
     Column("CREATED", lambda r: short_time(r["created"])),
@@ -62,9 +65,14 @@ def short_time(text: str | None) -> str:
     return text[:16].replace("T", " ") if text else ""
 
 
-def attached_nodes(data: dict[str, Any]) -> list[str]:
-    """Return the nodes that a volume is attached to."""
-    return [each["node"] for each in data["shared"]] or ([data["attached_node"]] if data["attached_node"] else [])
+def _describe_attachment(data: dict[str, Any]) -> str:
+    """Return the names of the nodes that a volume is attached to, or a description of a holder of another kind."""
+    if data["shared"]:
+        return ", ".join(each["node"] for each in data["shared"])
+    if data["holder"] is None:
+        return ""
+    holder: Holder = msgspec.convert(data["holder"], Holder)
+    return get_node_name(holder) or describe_holder(holder)
 
 
 def show_volume(data: dict[str, Any], output: Format) -> None:
@@ -95,9 +103,9 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("flattening", f"{data['flatten_percent']} %" if data["flattening"] else ""),
             ("owner", data["owner"]),
             ("pool", data["pool"]),
-            ("attached to", ", ".join(attached_nodes(data)) + (" read-only" if data["read_only_attach"] else "")),
+            ("attached to", _describe_attachment(data) + (" read-only" if data["read_only_attach"] else "")),
             ("write ownership", data["shared"][0]["sharing"] if data["shared"] else ""),
-            ("writing node", (data["attached_node"] or "none") if data["shared"] else ""),
+            ("writing node", (data["holder"]["name"] if data["holder"] else "none") if data["shared"] else ""),
             ("open sessions", str(data["open_sessions"] or "")),
             ("limits", "" if data["directory"] else ", ".join(limit_words) or "none"),
             ("labels", ", ".join(f"{k}={v}" for k, v in sorted(data["labels"].items()))),
@@ -309,7 +317,8 @@ def release(
     If the node is still running, use `curve volume detach` there instead. Otherwise it can keep writing until another
     node attaches the volume. Without `--node`, a shared volume is released from all its nodes.
     """
-    request = mds_pb2.ReleaseVolumeRequest(volume=volume_ref(volume), node=node)
+    holder = holder_messages.for_node(node) if node else None
+    request = mds_pb2.ReleaseVolumeRequest(volume=volume_ref(volume), holder=holder)
     reply = call_mds(config, lambda mds: mds.namespace.ReleaseVolume(request))
     show_volume(message_to_dict(reply.volume), output)
 

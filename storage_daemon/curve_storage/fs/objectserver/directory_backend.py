@@ -53,7 +53,9 @@ class DirectoryBackend:
     @asynccontextmanager
     async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
         if object_request.holder:
-            raise NotLeader("the request is addressed to a different object server", where=object_request.holder)
+            raise NotLeader(
+                "the request is addressed to a different object server", where=object_request.holder.address
+            )
         if object_request.filesystem not in self._stores:
             self._stores[object_request.filesystem] = DirectoryStore(self._data / str(object_request.filesystem))
         yield self._stores[object_request.filesystem]

@@ -32,10 +32,12 @@ from curve_storage.fs.objectserver.relay import RelayStore
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.model.cluster_clock import ClusterClock
+from curve_storage.model.holder import Holder, ObjectServerHolder, describe_holder
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore, StoreSpace
 from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.channel import ChannelPool
@@ -106,7 +108,7 @@ class FailoverBackend:
         max_size: int = 0,
         allocation_unit: int = BLOCK_SIZE,
     ) -> None:
-        self.name = protocol.holder_name(address, secrets.token_hex(4))
+        self.identity = ObjectServerHolder(address, secrets.token_hex(4))
         self._cluster = cluster
         self._channels = channels
         self._peers = channels()
@@ -126,9 +128,11 @@ class FailoverBackend:
         self._holder_stalled_since: float | None = None
         self._attachment = pb.Volume()
         """The volume as the last poll of the MDS returned it."""
+        self._holder: Holder | None = None
+        """The holder of `_attachment`."""
         self._polled_at = float("-inf")
-        self._working_holder = ""
-        """The name of another server that answered the last probe as the active one, or an empty string."""
+        self._working_holder: ObjectServerHolder | None = None
+        """Another server that answered the last probe as the active one, if any."""
         self._unreachable: list[int] = []
         """While this server is the active one, the volume offsets at which its I/O is stalled and test reads fail."""
         self._damage: Corruption | None = None
@@ -187,22 +191,24 @@ class FailoverBackend:
             NotLeader: This server cannot serve the request. The error names the active server if it is known.
         """
         # The intended server's address may have been reused, even by a server of another store.
-        if object_request.holder not in ("", self.name):
-            raise NotLeader("the request is addressed to a different object server", where=object_request.holder)
+        if object_request.holder is not None and object_request.holder != self.identity:
+            raise NotLeader(
+                "the request is addressed to a different object server", where=object_request.holder.address
+            )
         if (
             object_request.suspect_holder
             and not object_request.holder
             and self._unreachable
             and self._mds_failing_since is not None
         ):
-            raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.name)
+            raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.identity.address)
         found = await self._route(object_request)
-        if isinstance(found, str):
+        if isinstance(found, ObjectServerHolder):
             self._relayed.inc()
             try:
                 yield RelayStore(found, object_request.filesystem, self._relays)
             except Unavailable:
-                self._working_holder = ""
+                self._working_holder = None
                 raise
             return
         term = found
@@ -213,28 +219,29 @@ class FailoverBackend:
                 raise NotLeader(f"this server has lost the volume: {error.what}", where=self._volume.path) from error
             raise
 
-    async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | str:
-        """Return this server's open store for a request, or the name of the active server to forward it to."""
+    async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | ObjectServerHolder:
+        """Return this server's open store for a request, or the active server to forward it to."""
         relay = object_request.relay and not object_request.holder
         if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder
         try:
             return await self._ensure_active(doubt=object_request.suspect_holder or relay)
         except NotLeader as error:
-            if relay and error.leader:
-                return error.leader
+            if relay and (active := protocol.get_redirect_target(error)):
+                return active
             raise
 
-    async def handle_peer_request(self, kind: int, name: str) -> bytes:
+    async def handle_peer_request(self, kind: int, holder: ObjectServerHolder) -> bytes:
         """Handle a PROBE, RELIEVE or SUPERSEDED request from another object server (see `objectstore.protocol`).
 
         Returns the encoded offsets of the volume that this server cannot reach, and raises NotLeader to refuse.
         """
-        if kind == protocol.RELIEVE and name != self.name:
-            await self._ensure_active(relieve=name)
-        elif kind == protocol.RELIEVE or name != self.name or not (self.is_active or self._damage):
+        if kind == protocol.RELIEVE and holder != self.identity:
+            await self._ensure_active(relieve=holder)
+        elif kind == protocol.RELIEVE or holder != self.identity or not (self.is_active or self._damage):
             raise NotLeader(
-                "failover request refused: this object server is not the expected holder of the volume", where=self.name
+                "failover request refused: this object server is not the expected holder of the volume",
+                where=self.identity.address,
             )
         elif kind == protocol.SUPERSEDED:
             self._end_term()
@@ -242,11 +249,11 @@ class FailoverBackend:
 
     def _is_settled(self) -> bool:
         """Return whether the holder that the MDS last named works, so that a poll is unlikely to bring news."""
-        holder = self._attachment.attached_node
+        holder = self._holder
         if not holder or self._mds_failing_since is not None:
             return False
         if (term := self._current_term()) is not None:
-            return holder == self.name and not term.watched.stalled_offsets()
+            return holder == self.identity and not term.watched.stalled_offsets()
         return holder == self._working_holder and self._holder_stalled_since is None
 
     async def _poll_mds(self) -> None:
@@ -255,9 +262,12 @@ class FailoverBackend:
             return
         self._polled_at = now
         try:
-            self._attachment = await self._get_volume(_MDS_POLL_TIMEOUT)
+            volume = await self._get_volume(_MDS_POLL_TIMEOUT)
+            self._holder = holder_messages.decode(volume.holder)
+            self._attachment = volume
         except NotFound:
             self._attachment = pb.Volume()
+            self._holder = None
             self._mds_failing_since = None
         except CurveError:
             if self._mds_failing_since is None:
@@ -272,7 +282,7 @@ class FailoverBackend:
         self._mds_failing_since = None
         if reply.now_ms:
             self._clock.update(reply.now_ms / 1000)
-        if reply.volume.attached_node != self.name:
+        if reply.volume.holder != holder_messages.encode(self.identity):
             self._damage = None
         return reply.volume
 
@@ -282,9 +292,9 @@ class FailoverBackend:
         The active server tests the offsets at which its own I/O is stalled. A standby asks it for the result, and takes
         the volume over if the active server is cut off and the standby is not.
         """
-        other = self._attachment.attached_node
+        other = self._holder
         if (term := self._current_term()) is not None:
-            self._working_holder = ""
+            self._working_holder = None
             self._holder_stalled_since = None
             stalled = term.watched.stalled_offsets()
             if stalled and await can_reach(self._cluster, term.volume.volume_id, stalled):
@@ -298,9 +308,9 @@ class FailoverBackend:
         elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
             with suppress(NotLeader):
                 await self._ensure_active()
-        elif other != self.name and protocol.address_of(other) and not self._leaving:
+        elif isinstance(other, ObjectServerHolder) and other != self.identity and not self._leaving:
             unreachable = await self._probe(other)
-            self._working_holder = "" if unreachable is None else other
+            self._working_holder = None if unreachable is None else other
             if not unreachable:
                 self._holder_stalled_since = None
             elif self._holder_stalled_since is None:
@@ -309,10 +319,10 @@ class FailoverBackend:
                 with suppress(NotLeader):
                     await self._ensure_active(relieve=other)
         else:
-            self._working_holder = ""
+            self._working_holder = None
             self._holder_stalled_since = None
 
-    async def _should_replace_holder(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
+    async def _should_replace_holder(self, holder: ObjectServerHolder, volume_id: int, unreachable: list[int]) -> bool:
         """Return whether this standby can read the volume offsets that the active server still cannot reach."""
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
             return False
@@ -320,14 +330,14 @@ class FailoverBackend:
         await asyncio.sleep(POLL_INTERVAL)
         return bool(await self._probe(holder))
 
-    async def _probe(self, holder: str) -> list[int] | None:
+    async def _probe(self, holder: ObjectServerHolder) -> list[int] | None:
         """Ask the active server which offsets of the volume it cannot reach.
 
         Returns None if it does not answer, or is no longer the active server.
         """
-        channel = self._peers.channel(protocol.address_of(holder))
+        channel = self._peers.channel(holder.address)
         try:
-            reply = await channel.call(protocol.PROBE, holder.encode(), timeout=PROBE_TIMEOUT)
+            reply = await channel.call(protocol.PROBE, protocol.encode(holder), timeout=PROBE_TIMEOUT)
         # The holder is alive, and any other server would be just as busy.
         except Overloaded:
             return []
@@ -343,7 +353,7 @@ class FailoverBackend:
         with suppress(TimeoutError):
             async with asyncio.timeout(HANDOVER_TIMEOUT):
                 while self.is_active and not await self._call_peer(
-                    self._service, protocol.RELIEVE, self.name, _MDS_TIMEOUT
+                    self._service, protocol.RELIEVE, self.identity, _MDS_TIMEOUT
                 ):
                     await asyncio.sleep(0.2)
 
@@ -363,7 +373,7 @@ class FailoverBackend:
         # Releasing the volume spares the next holder from having to detect that this one is gone.
         if held:
             with suppress(CurveError):
-                await self._release(self.name, _NOTIFY_TIMEOUT)
+                await self._release(self.identity, _NOTIFY_TIMEOUT)
 
     def _current_term(self) -> _ActiveTerm | None:
         """Return the open volume and store if this server is the active one, and otherwise None.
@@ -386,14 +396,14 @@ class FailoverBackend:
         if term is not None:
             self._background_tasks.spawn(_close(term.volume, term.objects))
 
-    async def _ensure_active(self, *, doubt: bool = False, relieve: str = "") -> _ActiveTerm:
+    async def _ensure_active(self, *, doubt: bool = False, relieve: ObjectServerHolder | None = None) -> _ActiveTerm:
         """Make this server the active one if it should be, and return its open volume and store.
 
         Concurrent callers share one attempt to take the volume over.
 
         Args:
             doubt: Whether to probe the currently active server, and to replace it if it does not answer.
-            relieve: The name of an active server to replace without probing it.
+            relieve: An active server to replace without probing it.
 
         Raises:
             NotLeader: Another server holds the volume, or this one failed to take it.
@@ -405,22 +415,24 @@ class FailoverBackend:
         search = self._takeover_task
         await asyncio.wait([search])
         if search.cancelled():
-            raise NotLeader("this object server is stopping", where=self.name)
+            raise NotLeader("this object server is stopping", where=self.identity.address)
         return search.result()
 
-    async def _try_takeover(self, doubt: bool, relieve: str) -> _ActiveTerm:
+    async def _try_takeover(self, doubt: bool, relieve: ObjectServerHolder | None) -> _ActiveTerm:
         """Ask the MDS which server has the volume, and take it over unless that server is working."""
         try:
             if self._mds_failing_since is not None and self._working_holder and not relieve:
                 raise _HeldByOther(self._working_holder)
             timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
-            other = (await self._get_volume(timeout)).attached_node
-            if other not in ("", self.name, relieve):
-                address = protocol.address_of(other)
-                if not address:
-                    raise InUse(f"the volume is attached to node {other}", todo="Detach it there")
-                if not doubt or await self._probe(other) is not None:
-                    raise _HeldByOther(other)
+            other = holder_messages.decode((await self._get_volume(timeout)).holder)
+            if other is not None and not isinstance(other, ObjectServerHolder):
+                raise InUse(
+                    f"the volume is attached to {describe_holder(other)}",
+                    todo="Detach it there, or wait until it is released",
+                )
+            is_contested = other not in (self.identity, relieve)
+            if other is not None and is_contested and (not doubt or await self._probe(other) is not None):
+                raise _HeldByOther(other)
             if self._leaving:
                 raise InUse("this object server is stopping")
             if self._damage is not None and self._cluster.clock.monotonic() < self._reopen_at:
@@ -428,16 +440,17 @@ class FailoverBackend:
             term = await self._take_volume(other)
             # Notify the previous holder. If it is cut off from the volume, its clients would otherwise wait for their
             # timeout.
-            if other not in ("", self.name):
+            if other is not None and other != self.identity:
                 self._background_tasks.spawn(
-                    self._call_peer(protocol.address_of(other), protocol.SUPERSEDED, other, _NOTIFY_TIMEOUT)
+                    self._call_peer(other.address, protocol.SUPERSEDED, other, _NOTIFY_TIMEOUT)
                 )
             return term
         except _HeldByOther as found:
             raise NotLeader(
                 "cannot become active: another object server has the volume attached",
-                leader=str(found),
-                where=self.name,
+                leader=found.holder.address,
+                leader_nonce=found.holder.nonce,
+                where=self.identity.address,
             ) from None
         # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
         except CurveError as error:
@@ -445,7 +458,7 @@ class FailoverBackend:
             what = f"volume {self._volume.path} cannot be taken: {error.what}"
             raise NotLeader(what, where=error.where, todo=error.todo) from error
 
-    async def _take_volume(self, other: str) -> _ActiveTerm:
+    async def _take_volume(self, other: ObjectServerHolder | None) -> _ActiveTerm:
         """Attach the volume to this server and open the store.
 
         The attach is not forced, so only one of two competing servers succeeds. The volume is released first even if
@@ -457,7 +470,7 @@ class FailoverBackend:
         try:
             if other:
                 await self._release(other, _MDS_TIMEOUT)
-            request = pb.AttachVolumeRequest(volume=self._volume, node=self.name)
+            request = pb.AttachVolumeRequest(volume=self._volume, holder=holder_messages.encode(self.identity))
             given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
             watched = WatchedVolume(volume, self._clock)
@@ -479,7 +492,7 @@ class FailoverBackend:
             "took over the object store volume",
             volume=self._volume.path,
             epoch=given.epoch,
-            taken_from=other,
+            taken_from=other.address if other else "",
             seconds=seconds,
         )
         return term
@@ -493,7 +506,7 @@ class FailoverBackend:
         async def test() -> None:
             stalled = watched.stalled_offsets()
             self._unreachable = [] if not stalled or await can_reach(self._cluster, volume_id, stalled) else stalled
-            if self._unreachable and self._attachment.attached_node not in ("", self.name):
+            if self._unreachable and self._holder not in (None, self.identity):
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
@@ -509,18 +522,18 @@ class FailoverBackend:
             raise Unavailable("another object server took the volume while this one could not reach it")
         return opening.result()
 
-    async def _release(self, holder: str, timeout: float) -> None:
-        request = pb.ReleaseVolumeRequest(volume=self._volume, node=holder)
+    async def _release(self, holder: ObjectServerHolder, timeout: float) -> None:
+        request = pb.ReleaseVolumeRequest(volume=self._volume, holder=holder_messages.encode(holder))
         await self._cluster.mds.namespace.ReleaseVolume(request, timeout=timeout)
 
-    async def _call_peer(self, address: str, kind: int, name: str, timeout: float) -> bool:
+    async def _call_peer(self, address: str, kind: int, holder: ObjectServerHolder, timeout: float) -> bool:
         """Send a request to another object server, and return whether it was accepted.
 
         Each call uses a new connection, so that the Kubernetes Service can route a retry to a different server.
         """
         channels = self._channels()
         try:
-            await channels.channel(address).call(kind, name.encode(), timeout=timeout)
+            await channels.channel(address).call(kind, protocol.encode(holder), timeout=timeout)
         except CurveError:
             return False
         finally:
@@ -529,11 +542,15 @@ class FailoverBackend:
 
 
 class _HeldByOther(Exception):
-    """Carries the name of the server that holds the volume.
+    """Carries the server that holds the volume.
 
     It is not a CurveError, so that it cannot be confused with a NotLeader error from the MDS, which names an MDS
     member.
     """
+
+    def __init__(self, holder: ObjectServerHolder) -> None:
+        super().__init__(holder)
+        self.holder = holder
 
 
 async def _close(volume: BlockVolume, objects: VolumeObjectStore | None) -> None:

@@ -5,18 +5,38 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, assert_never
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition, InUse
+from curve_storage.model.holder import (
+    Holder,
+    MaintenanceHolder,
+    NodeHolder,
+    ObjectServerHolder,
+    OperatorHolder,
+    ReplicationHolder,
+    TaskHolder,
+    describe_holder,
+)
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 
-_NODE_PREFIX: Final = "store-maintenance-"
-"""The prefix of the node name under which a maintenance command attaches the volume."""
 _FENCE_TIMEOUT: Final = 30.0
+
+
+def _may_replace(holder: Holder) -> bool:
+    """Return whether a maintenance command may take a store's volume away from this holder."""
+    match holder:
+        # An earlier maintenance command may have been killed before it could release the volume.
+        case ObjectServerHolder() | MaintenanceHolder():
+            return True
+        case NodeHolder() | ReplicationHolder() | TaskHolder() | OperatorHolder():
+            return False
+        case _:
+            assert_never(holder)
 
 
 @asynccontextmanager
@@ -27,7 +47,7 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
 
     Raises:
         FailedPrecondition: The volume is not an object store.
-        InUse: The volume is attached to a node.
+        InUse: The volume has a holder other than an object server or another maintenance command.
     """
     namespace = cluster.mds.namespace
     known = (await namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(path=path)))).volume
@@ -37,16 +57,17 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
             where=path,
             todo="Look up the store's volume with `curve volume list`",
         )
-    if known.attached_node and not address_of(known.attached_node) and not known.attached_node.startswith(_NODE_PREFIX):
+    previous = holder_messages.decode(known.holder)
+    if previous is not None and not _may_replace(previous):
         raise InUse(
-            f"the volume is attached to node {known.attached_node}",
+            f"the volume is attached to {describe_holder(previous)}",
             where=path,
             todo=f"Detach it there: curve volume detach {path}",
         )
     reference = pb.VolumeRef(id=known.id)
-    node = _NODE_PREFIX + secrets.token_hex(4)
+    holder = holder_messages.encode(MaintenanceHolder(secrets.token_hex(4)))
     try:
-        request = pb.AttachVolumeRequest(volume=reference, node=node, force=True)
+        request = pb.AttachVolumeRequest(volume=reference, holder=holder, force=True)
         attached = await namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
         volume = await BlockVolume.open(cluster, volume_id=known.id, epoch=attached.epoch)
         try:
@@ -54,4 +75,4 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
         finally:
             await volume.close(grace=0.0)
     finally:
-        await namespace.ReleaseVolume(pb.ReleaseVolumeRequest(volume=reference, node=node), timeout=_FENCE_TIMEOUT)
+        await namespace.ReleaseVolume(pb.ReleaseVolumeRequest(volume=reference, holder=holder), timeout=_FENCE_TIMEOUT)

@@ -7,6 +7,7 @@ import asyncio
 from msgspec.structs import replace
 
 from curve_storage.errors import DeadlineExceeded
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.objectserver_client import TIMEOUT, ObjectServerClient
 from curve_storage.wire.channel import ChannelPool
@@ -18,8 +19,8 @@ class RelayStore(ObjectServerClient):
     `channels` present the cluster's token, so the standby must already have checked the client's permissions.
     """
 
-    def __init__(self, holder: str, filesystem: int, channels: ChannelPool) -> None:
-        super().__init__(protocol.address_of(holder), filesystem, channels, lambda: asyncio.sleep(0))
+    def __init__(self, holder: ObjectServerHolder, filesystem: int, channels: ChannelPool) -> None:
+        super().__init__(holder.address, filesystem, channels, lambda: asyncio.sleep(0))
         self._holder = holder
 
     async def _attempt(

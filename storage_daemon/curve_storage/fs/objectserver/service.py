@@ -31,6 +31,7 @@ from curve_storage.errors import (
     Unimplemented,
 )
 from curve_storage.fs.protocol.requests.base import SCOPE
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import (
     MARKER_NAME,
@@ -102,14 +103,19 @@ class ObjectService:
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
         server.handle(protocol.PING, _ping, scope=SCOPE)
 
-    def register_peers(self, server: Server, handler: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
+    def register_peers(
+        self, server: Server, handler: Callable[[int, ObjectServerHolder], Coroutine[Any, Any, bytes]]
+    ) -> None:
         """Route failover requests from other object servers to `handler`.
 
-        It is called with the request type and the name of the active server that the request is about.
+        It is called with the request type and the active server that the request is about.
         """
 
+        async def handle(kind: int, meta: bytes) -> bytes:
+            return await handler(kind, protocol.decode_holder(meta))
+
         def begin(request: Request) -> None:
-            self._start(request, handler(request.type, bytes(request.meta).decode(errors="replace")))
+            self._start(request, handle(request.type, bytes(request.meta)))
 
         for kind in (protocol.PROBE, protocol.RELIEVE, protocol.SUPERSEDED):
             server.handle(kind, begin, scope=CLUSTER_SCOPE)

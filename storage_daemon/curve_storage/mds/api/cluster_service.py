@@ -264,7 +264,7 @@ class AdminService(Service, rpc.AdminServicer):
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
         term = await self._term_for_client(context)
-        return await convert.nodes(term.context, term.node_liveness.holders(), request.silent_ms / 1000)
+        return await convert.nodes(term.context, term.node_liveness.holdings(), request.silent_ms / 1000)
 
     async def FenceNode(self, request: pb.FenceNodeRequest, context: Context[Any, Any]) -> pb.FenceNodeReply:
         term = await self._term_for_client(context)

@@ -17,6 +17,7 @@ from curve_storage.mds.state.records import (
     ChunkServerRecord,
     CopysetRecord,
     EntryRecord,
+    MountRecord,
     PoolRecord,
     SegmentRecord,
 )
@@ -26,12 +27,12 @@ from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
-from curve_storage.mds.volumes.attachment import attached_by
 from curve_storage.mds.volumes.instant_restores import get_progress
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 
@@ -46,7 +47,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         status=cast("pb.VolumeStatus.ValueType", entry.status),
         epoch=0 if entry.directory else entry.epoch,
         generation=entry.generation,
-        attached_node=entry.attached_node,
+        holder=holder_messages.encode(entry.holder),
         directory=entry.directory,
         created_ms=entry.created_ms,
         segment_size=0 if entry.directory else SEGMENT_SIZE,
@@ -189,7 +190,7 @@ def pools(context: MdsContext) -> list[pb.Pool]:
     described = [_pool(context, record, unhealthy[record.id]) for record in context.tables.pools.values()]
     volumes = [entry for entry in context.tables.entries.values() if not entry.directory]
     total = Tally(entry.pool for entry in volumes)
-    attached = Tally(entry.pool for entry in volumes if (entry.attached_node or entry.shared) and not entry.deleted_ms)
+    attached = Tally(entry.pool for entry in volumes if (entry.holder or entry.shared) and not entry.deleted_ms)
     for each in described:
         each.volumes, each.volumes_attached = total[each.name], attached[each.name]
     return described
@@ -390,23 +391,30 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
     )
 
 
-async def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
+async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
     """Build the ListNodes reply: each node with the volumes attached to it and its file system mounts.
 
     A volume that its node has opened is listed only if the node has not contacted the MDS for at least `silent`
     seconds. Other calls are served in between.
     """
     reply = pb.ListNodesReply(cluster_id=context.tables.cluster.cluster_id if context.tables.cluster else "")
-    async for name, holder in cooperatively(sorted(holders.items()), 20):
-        node = reply.nodes.add(name=name, silent_ms=int(holder.silent * 1000))
-        for entry in holder.volumes:
+    # Nothing may be awaited between collecting `holdings` and this. A mount that its node claimed in between would be
+    # in neither list, and would look dead.
+    unclaimed = [mount for mount in context.tables.mounts.values() if not mount.node]
+    reply.unclaimed_mounts.extend(_held_mount(context.tables, mount) for mount in unclaimed)
+    async for name, held in cooperatively(sorted(holdings.items()), 20):
+        node = reply.nodes.add(name=name, silent_ms=int(held.silent * 1000))
+        for entry in held.volumes:
             shared = entry.shared.get(name)
             opened = shared.opened if shared else entry.read_only_attach or entry.generation > 0
-            if holder.silent >= silent or not opened:
-                by = shared.by if shared else attached_by(entry)
+            if held.silent >= silent or not opened:
+                by = shared.by if shared else entry.attached_by
                 node.volumes.add(id=entry.id, epoch=entry.epoch_of(name), opened=opened, by=by, pool=entry.pool)
-        for mount in holder.mounts:
-            # A file system that a restore has discovered has no record until an administrator adopts it.
-            record = context.tables.filesystems.get(mount.filesystem)
-            node.mounts.add(id=mount.id, filesystem=record.name if record is not None else "", path=mount.path)
+        node.mounts.extend(_held_mount(context.tables, mount) for mount in held.mounts)
     return reply
+
+
+def _held_mount(tables: Tables, mount: MountRecord) -> pb.HeldMount:
+    # A file system that a restore has discovered has no record until an administrator adopts it.
+    record = tables.filesystems.get(mount.filesystem)
+    return pb.HeldMount(id=mount.id, filesystem=record.name if record is not None else "", path=mount.path)

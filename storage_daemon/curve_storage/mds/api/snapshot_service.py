@@ -6,16 +6,18 @@ import math
 from typing import Any
 
 from curve_storage.aio.pacing import batches
-from curve_storage.errors import NotFound
+from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Service, calling_node, record_facts, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
+from curve_storage.model.holder import ReplicationHolder, describe_holder
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.proto import snapshots_pb2_grpc as rpc
+from curve_storage.rpc import holder_messages
 from curve_storage.units import SEGMENT_SIZE
 from curve_storage.wire.token import snapshot_scope
 
@@ -68,6 +70,17 @@ async def _volume_reply(term: LeaderTerm, entry: EntryRecord, context: Context[A
     return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
 
 
+def _decode_replication(message: mds_pb2.Holder) -> ReplicationHolder | None:
+    """Return the holder in a request for a standby volume. No other kind of holder is exempt from the usual checks."""
+    holder = holder_messages.decode(message)
+    if holder is None or isinstance(holder, ReplicationHolder):
+        return holder
+    raise InvalidArgument(
+        f"the request names {describe_holder(holder)} as the holder, but only a replication can be named",
+        todo="Leave the holder out, unless the volume is a standby copy",
+    )
+
+
 class SnapshotsService(Service, rpc.SnapshotsServicer):
     """Implements the `Snapshots` service of snapshots.proto, which manages the snapshots and clones of volumes."""
 
@@ -81,7 +94,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 unique_name=request.unique_name,
                 skip_flush=request.skip_flush,
                 for_backup=request.for_backup,
-                holder=request.holder,
+                holder=_decode_replication(request.holder),
                 labels=dict(request.labels),
                 timeout=time_left(context),
             )
@@ -173,7 +186,8 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
     async def Rollback(self, request: pb.RollbackRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         volume, sn = _source(term, request.snapshot)
-        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context), request.holder))
+        holder = _decode_replication(request.holder)
+        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context), holder))
         return await _volume_reply(term, entry, context)
 
     async def PollFlushes(self, request: pb.PollFlushesRequest, context: Context[Any, Any]) -> pb.PollFlushesReply:

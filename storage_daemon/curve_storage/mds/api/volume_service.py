@@ -15,9 +15,10 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
 from curve_storage.model import volume_properties
+from curve_storage.model.holder import NodeHolder, describe_holder, get_node_name
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
-from curve_storage.rpc import caller_identity
+from curve_storage.rpc import caller_identity, holder_messages
 
 _MAX_CLIENT_TEXT = 255
 """The length to which a name from a node is truncated, so that a node cannot inflate the facts of its volume."""
@@ -160,20 +161,34 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def AttachVolume(self, request: pb.AttachVolumeRequest, context: Context[Any, Any]) -> pb.AttachVolumeReply:
         term = await self._confirmed_term(context)
         _restrict_server(term, request.volume.path, request.volume.id)
+        holder = holder_messages.decode(request.holder)
+        if holder is None:
+            raise InvalidArgument(
+                "cannot attach the volume: the request names no node or other holder",
+                where=request.volume.path,
+                todo="Specify the node name",
+            )
         if request.sharing == pb.SHARING_NONE:
-            attach = partial(term.attachments.attach, force=request.force, from_node=request.from_node)
+            from_holder = holder_messages.decode(request.from_holder)
+            attach = partial(term.attachments.attach, holder=holder, force=request.force, from_holder=from_holder)
+        elif not isinstance(holder, NodeHolder):
+            raise InvalidArgument(
+                f"cannot share the volume with {describe_holder(holder)}: only nodes can share a volume",
+                where=request.volume.path,
+                todo="Attach it without sharing",
+            )
         elif request.force:
             raise InvalidArgument(
                 "cannot attach a shared volume by force",
                 todo="Release it from the failed node: curve volume release PATH --node NODE",
             )
         else:
-            attach = partial(term.attachments.attach_shared, explicit=request.sharing != pb.SHARING_AUTOMATIC)
+            explicit = request.sharing != pb.SHARING_AUTOMATIC
+            attach = partial(term.attachments.attach_shared, node=holder.name, explicit=explicit)
         entry: EntryRecord = await term.run(
             attach(
                 request.volume.path,
                 request.volume.id,
-                node=request.node,
                 read_only=request.read_only,
                 timeout=time_left(context),
                 by=request.by,
@@ -181,7 +196,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
         await record_facts(term, [entry.id], context)
         volume = convert.volume(term.context, term.sessions, entry)
-        return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(request.node))
+        return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(get_node_name(holder)))
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         await self._term_for_client(context)
@@ -197,8 +212,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         _restrict_server(await self._confirmed_term(context), request.volume.path, request.volume.id)
+        holder = holder_messages.decode(request.holder)
         return await self._entry(
-            context, lambda term: term.attachments.release(request.volume.path, request.volume.id, node=request.node)
+            context, lambda term: term.attachments.release(request.volume.path, request.volume.id, holder=holder)
         )
 
     async def OpenVolume(self, request: pb.OpenVolumeRequest, context: Context[Any, Any]) -> pb.OpenVolumeReply:

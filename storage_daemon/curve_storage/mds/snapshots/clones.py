@@ -42,7 +42,7 @@ from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace, check_pool_suits
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.model import standby
+from curve_storage.model.holder import ReplicationHolder, describe_holder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import format_quantity, format_size
 from curve_storage.wire.messages import MessageType, group_id
@@ -205,10 +205,12 @@ class Clones:
         paths.check_size(size, self._context.config, where=target.path)
         return size
 
-    async def rollback(self, volume: int, sn: int, request_id: str, timeout: float, holder: str = "") -> EntryRecord:
+    async def rollback(
+        self, volume: int, sn: int, request_id: str, timeout: float, holder: ReplicationHolder | None = None
+    ) -> EntryRecord:
         """Replace a volume's contents with those of its snapshot `sn`. Its size and all snapshots are kept.
 
-        For a volume at a standby site, `holder` is the name under which its replication has attached it.
+        For a volume at a standby site, `holder` is the replication to which it is attached.
 
         Raises:
             InUse: The volume is attached or open for writing.
@@ -229,11 +231,13 @@ class Clones:
                         where=where,
                         todo="To examine the snapshot, clone it: curve volume clone SOURCE PATH",
                     )
-                if not standby.is_holder(holder):
+                if holder is None:
                     self._namespace.check_unused(entry, where)
-                elif entry.attached_node != holder:
+                elif entry.holder != holder:
                     raise FailedPrecondition(
-                        f"cannot roll back the volume: it is no longer attached to {holder}", where=where, todo="Retry"
+                        f"cannot roll back the volume: it is no longer attached to {describe_holder(holder)}",
+                        where=where,
+                        todo="Retry",
                     )
                 # Clients that have the volume open know only the old segments, so a new epoch must fence them.
                 entry = replace(

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from curve_storage.mds.state.records import EntryRecord
+from curve_storage.model.holder import get_node_name
 
 FLUSH_TIMEOUT_SECONDS = 2.0
 
@@ -19,7 +20,7 @@ class _Request:
     result: asyncio.Future[bool]
 
     def is_visible_to(self, node: str) -> bool:
-        return node in ("", self.entry.attached_node)
+        return node in ("", get_node_name(self.entry.holder))
 
 
 class Flushes:
@@ -39,7 +40,7 @@ class Flushes:
 
         The caller must not hold the volume's lock, because the writes may allocate segments.
         """
-        if not entry.attached_node or not entry.hosts:
+        if entry.holder is None or not entry.hosts:
             return False
         number = self._rng.getrandbits(64)
         request = self._requests[number] = _Request(entry, asyncio.get_running_loop().create_future())

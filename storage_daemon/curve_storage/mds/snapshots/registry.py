@@ -40,6 +40,7 @@ from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import standby
+from curve_storage.model.holder import ReplicationHolder, describe_holder
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
 _FAILOVER_SNAPSHOTS = 4
@@ -112,12 +113,12 @@ class Snapshots:
         unique_name: bool = False,
         skip_flush: bool = False,
         for_backup: bool = False,
-        holder: str = "",
+        holder: ReplicationHolder | None = None,
         labels: dict[str, str] | None = None,
     ) -> list[SnapshotRecord]:
         """Take a snapshot of each volume at the same instant, or return the snapshots that have this name already.
 
-        For volumes at a standby site, `holder` is the name under which their replication has attached all of them.
+        For volumes at a standby site, `holder` is the replication to which all of them are attached.
 
         Raises:
             AlreadyExists: The name must be unique, and other snapshots have it.
@@ -136,7 +137,7 @@ class Snapshots:
         if existing := self._find_existing(volumes, name, group_name, unique_name):
             return existing
         if holder:
-            # A failover needs snapshots, so no limit on space may refuse them. A holder caches no writes.
+            # A failover needs snapshots, so no limit on space may refuse them. A replication caches no writes.
             flushed = [True] * len(volumes)
         else:
             flushed = await gather_all(
@@ -203,20 +204,22 @@ class Snapshots:
         """
         await self._meter.check_limit(self._check_ready(volume), for_backup=for_backup)
         entry = self._check_ready(volume)
-        if not self._sessions.live_writers(volume) and (entry.read_only_attach or not entry.attached_node):
+        if not self._sessions.live_writers(volume) and (entry.read_only_attach or entry.holder is None):
             return True
         return not skip_flush and await self._flushes.flush(entry)
 
-    def _check_ready(self, volume: int, holder: str = "") -> EntryRecord:
+    def _check_ready(self, volume: int, holder: ReplicationHolder | None = None) -> EntryRecord:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
         restore_findings.check_nothing_skipped(self._tables, "take a snapshot")
-        if not holder:
-            standby.check_not_held(entry.attached_node, "take a snapshot, a clone or a backup of", where)
-        elif entry.attached_node != holder:
+        if holder is None:
+            standby.check_not_held(entry.holder, "take a snapshot, a clone or a backup of", where)
+        elif entry.holder != holder:
             raise FailedPrecondition(
-                f"cannot take a snapshot: the volume is no longer attached to {holder}", where=where, todo="Retry"
+                f"cannot take a snapshot: the volume is no longer attached to {describe_holder(holder)}",
+                where=where,
+                todo="Retry",
             )
         if entry.pending_restore is not None:
             raise FailedPrecondition(
@@ -232,7 +235,9 @@ class Snapshots:
             )
         return entry
 
-    async def take(self, drafts: Sequence[SnapshotRecord], timeout: float, holder: str = "") -> list[SnapshotRecord]:
+    async def take(
+        self, drafts: Sequence[SnapshotRecord], timeout: float, holder: ReplicationHolder | None = None
+    ) -> list[SnapshotRecord]:
         """Take the snapshots that `drafts` describe on the copysets, and store them with their number, size and time.
 
         The caller must hold the locks of their volumes.
@@ -323,8 +328,8 @@ class Snapshots:
             present = [each for each in snapshots if tables.find(each) == each]
             for snapshot in present:
                 if standby.POINT_LABEL in snapshot.labels and not by_replication:
-                    node = tables.entries[snapshot.volume].attached_node
-                    standby.check_point_not_needed(node, tables.snapshot_name(snapshot))
+                    holder = tables.entries[snapshot.volume].holder
+                    standby.check_point_not_needed(holder, tables.snapshot_name(snapshot))
             await context.state.commit(*(replace(each, hidden=True) for each in present))
             for snapshot in present:
                 context.on_event("snapshot_deleted", {"snapshot": tables.snapshot_name(snapshot)})

@@ -22,6 +22,7 @@ from curve_storage.crypto.encryption import WrappedKey
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.model import volume_properties
 from curve_storage.model.feature_level import OLDEST
+from curve_storage.model.holder import Holder, NodeHolder, get_node_name
 from curve_storage.model.pool_names import is_local_pool, machine_of
 from curve_storage.model.volume_properties import VolumeProperties
 
@@ -122,7 +123,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         epoch: The fencing epoch. It increases when the volume passes to another node or machine.
         fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
         generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
-        attached_node: The only node that may write. If the volume is shared, this is its current owner, if any.
+        holder: The only node or component that may write. For a shared volume, this is its current owner, if any.
+        attached_by: The program that has attached the volume and will release it, if it has named itself.
         shared: The attachments of a shared volume, by node name. It is empty for all other volumes.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
@@ -153,7 +155,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     epoch: int = 1
     fenced_epoch: int = 1
     generation: int = 0
-    attached_node: str = ""
+    holder: Holder | None = None
+    attached_by: str = ""
     read_only_attach: bool = False
     shared: dict[str, SharedAttachment] = {}
     hosts: tuple[str, ...] = ()
@@ -180,12 +183,22 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     properties: VolumeProperties = volume_properties.DEFAULT
 
     @property
+    def holders(self) -> list[Holder]:
+        """Everything that the volume is attached to: all nodes of a shared volume, and otherwise its one holder."""
+        if self.shared:
+            return [NodeHolder(node) for node in sorted(self.shared)]
+        return [] if self.holder is None else [self.holder]
+
+    @property
     def nodes(self) -> list[str]:
-        """The nodes that the volume is attached to."""
-        return sorted(self.shared) or ([self.attached_node] if self.attached_node else [])
+        """The nodes that the volume is attached to. Holders of other kinds are left out."""
+        if self.shared:
+            return sorted(self.shared)
+        node = get_node_name(self.holder)
+        return [node] if node else []
 
     def epoch_of(self, node: str) -> int:
-        """Return the epoch at which the volume's attachment to `node` began."""
+        """Return the epoch at which the volume's attachment began. `node` selects one attachment of a shared volume."""
         return self.shared[node].epoch if self.shared else self.attach_epoch or self.epoch
 
     def without_pending_clone(self) -> EntryRecord:
@@ -498,6 +511,7 @@ class MountRecord(EtcdRecord, frozen=True, kw_only=True):
     """One mount of a file system on a node. The client chooses the ID.
 
     Attributes:
+        node: It is empty if a restore has recreated the record, and the mount has not contacted the MDS since.
         unverified: A restore has recreated the record, and `node` has claimed it by its ID, which is not secret. The
             file system has not been published to that node since, so the mount does not get the data key.
     """

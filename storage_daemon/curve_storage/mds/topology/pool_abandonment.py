@@ -115,7 +115,7 @@ async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int)
     async with context.locks.hold(volume):
         if (entry := tables.entries.get(volume)) is None:
             return
-        entry = replace(namespace.as_trashed(entry, tables.path(entry)), status=DELETING, attached_node="")
+        entry = replace(namespace.as_trashed(entry, tables.path(entry)), status=DELETING, holder=None)
         await context.state.commit(replace(entry, sources=(), pending_clone=None, pending_restore=None))
         await _delete(context, [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()])
         await _delete(context, tables.segments_of(volume).copy().values())

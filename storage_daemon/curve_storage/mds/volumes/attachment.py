@@ -1,6 +1,6 @@
 """Decide who may write to a volume, and fence previous writers.
 
-Attaching a volume to another node is safe because these steps happen in order, under the volume's lock:
+Attaching a volume to another holder is safe because these steps happen in order, under the volume's lock:
 
 1. The new epoch is committed to etcd.
 2. Every copyset that holds a segment of the volume commits the epoch through Raft (the FENCE request).
@@ -28,25 +28,11 @@ from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import standby
+from curve_storage.model.holder import Holder, NodeHolder, describe_holder, get_node_name
 from curve_storage.wire.token import volume_scope
 
 _MAX_REMEMBERED_HOSTS = 8
 """The number of recent writer machines that are remembered for each attachment."""
-_ATTACHED_BY_LABEL = "attached-by"
-
-
-def attached_by(entry: EntryRecord) -> str:
-    """Return the component that requested the volume's current attachment, or "" if that is unknown.
-
-    It is read from the label `attached-by`. The label includes the node name, so that it applies to no other node.
-    """
-    by, _, node = entry.labels.get(_ATTACHED_BY_LABEL, "").partition("@")
-    return by if node == entry.attached_node else ""
-
-
-def _labels(entry: EntryRecord, by: str = "", node: str = "") -> dict[str, str]:
-    others = {name: value for name, value in entry.labels.items() if name != _ATTACHED_BY_LABEL}
-    return {**others, _ATTACHED_BY_LABEL: f"{by}@{node}"} if by else others
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +61,11 @@ def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
         PermissionDenied: Write access is needed, but the attachment is read-only.
     """
     if node in entry.shared:
-        if write and entry.attached_node != node:
+        if write and entry.holder != NodeHolder(node):
             raise Fenced(
                 f"node {node} does not own the shared volume", where=f"volume {entry.id}", todo="Acquire it first"
             )
-    elif node and entry.attached_node != node:
+    elif node and entry.holder != NodeHolder(node):
         raise Fenced(
             f"the volume is not attached to node {node}",
             where=f"volume {entry.id}",
@@ -92,15 +78,28 @@ def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
         )
 
 
-def _require_node_name(node: str, path: str) -> None:
-    if not node:
-        raise InvalidArgument(
-            "cannot attach the volume: the request names no node", where=path, todo="Specify the node name"
-        )
+def _log_fields(holder: Holder | None) -> dict[str, object]:
+    """Return the field that names a holder in an event. It is `node` only for a node."""
+    if holder is None:
+        return {}
+    return {"node": holder.name} if isinstance(holder, NodeHolder) else {"holder": describe_holder(holder)}
+
+
+def _in_use_error(holder: Holder, where: str) -> InUse:
+    """Return the error for an attempt to attach a volume that has another holder."""
+    if isinstance(holder, NodeHolder):
+        remedy = "Detach it from that node first. If the node has failed"
+    else:
+        remedy = "Wait until it has released the volume. If it has failed"
+    return InUse(
+        f"the volume is attached to {describe_holder(holder)}",
+        where=where,
+        todo=f"{remedy}, fence it and take the volume over: curve volume attach {where} --force",
+    )
 
 
 class Attachments:
-    """Attaches volumes to nodes, opens sessions on them and fences previous writers."""
+    """Attaches volumes to holders, opens sessions on them and fences previous writers."""
 
     def __init__(self, context: MdsContext, caller: CopysetCaller, namespace: Namespace, sessions: Sessions) -> None:
         self._context = context
@@ -113,31 +112,30 @@ class Attachments:
         path: str,
         entry_id: int,
         *,
-        node: str,
+        holder: Holder,
         read_only: bool,
         force: bool,
         timeout: float,
         by: str = "",
-        from_node: str = "",
+        from_holder: Holder | None = None,
     ) -> EntryRecord:
-        """Attach a volume to a node, and return the volume once previous writers are fenced.
+        """Attach a volume to a holder, and return the volume once previous writers are fenced.
 
         Args:
             path: The volume's path. It is ignored if `entry_id` is given.
             entry_id: The volume's ID, or 0.
-            node: The node to attach the volume to.
+            holder: The node or component to attach the volume to.
             read_only: Whether to attach it for reading only.
-            force: Take the volume over if it is attached to another node.
+            force: Take the volume over if it is attached to another holder.
             timeout: Seconds to wait for fencing.
-            by: Who requests the attachment; see `attached_by`.
-            from_node: Take the volume over from this node, and from no other.
+            by: The program that requests the attachment and will release it.
+            from_holder: Take the volume over from this holder, and from no other.
 
         Raises:
-            InUse: The volume is shared, or it is attached to another node and `force` is not set.
-            FailedPrecondition: The volume is attached to this node in the other access mode, is not attached to
-                `from_node`, or is a standby volume.
+            InUse: The volume is shared, or it is attached to another holder and `force` is not set.
+            FailedPrecondition: The volume is attached to this holder in the other access mode, is not attached to
+                `from_holder`, or is a standby volume.
         """
-        _require_node_name(node, path)
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
@@ -148,41 +146,38 @@ class Attachments:
                     where=where,
                     todo="Attach it as a shared volume too, or detach it from those nodes first",
                 )
-            if entry.attached_node == node:
+            if entry.holder == holder:
                 if entry.read_only_attach != read_only:
                     raise FailedPrecondition(
-                        f"the volume is attached to node {node} "
+                        f"the volume is attached to {describe_holder(holder)} "
                         f"{'read-only' if entry.read_only_attach else 'for writing'} already",
                         where=where,
                         todo=f"Detach it first: curve volume detach {where}",
                     )
                 return await self.fence(entry, timeout)
-            if not from_node:
-                standby.check_not_held(entry.attached_node, "attach", where)
-            elif entry.attached_node != from_node:
+            previous = entry.holder
+            if from_holder is None:
+                standby.check_not_held(previous, "attach", where)
+                if previous is not None and not force:
+                    raise _in_use_error(previous, where)
+            elif previous != from_holder:
                 raise FailedPrecondition(
-                    f"cannot take the volume over: it is no longer attached to {from_node}", where=where, todo="Retry"
-                )
-            if entry.attached_node and not (force or from_node):
-                raise InUse(
-                    f"the volume is attached to node {entry.attached_node}",
+                    f"cannot take the volume over: it is no longer attached to {describe_holder(from_holder)}",
                     where=where,
-                    todo="Detach it from that node first. If the node has failed, fence it and take the volume over: "
-                    f"curve volume attach {where} --force",
+                    todo="Retry",
                 )
-            previous = entry.attached_node
-            changes: dict[str, object] = {
-                "attached_node": node, "read_only_attach": read_only, "hosts": (), "attach_epoch": 0,
-                "labels": _labels(entry, by, node),
-            }  # fmt: skip
+            entry = msgspec.structs.replace(
+                entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
+            )
             # A previous writer, on this or another node, must not write alongside the new one, so start a new epoch.
             # That is unnecessary if nobody opened the volume for writing in this epoch.
-            if previous or entry.generation:
-                changes |= {"epoch": self._context.next_epoch(entry.epoch), "generation": 0}
-            entry = msgspec.structs.replace(entry, **changes)
+            if previous is not None or entry.generation:
+                entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
+            taken_from = describe_holder(previous) if previous else ""
             self._context.on_event(
-                "volume_attached", {"volume": entry.id, "node": node, "epoch": entry.epoch, "taken_from": previous}
+                "volume_attached",
+                {"volume": entry.id, **_log_fields(holder), "epoch": entry.epoch, "taken_from": taken_from},
             )
             return await self.fence(entry, timeout)
 
@@ -191,11 +186,10 @@ class Attachments:
     ) -> EntryRecord:
         """Attach a volume to a node, in addition to the nodes that share it. See `sharing.with_attachment`."""
         context = self._context
-        _require_node_name(node, path)
         entry = self._namespace.find_volume(path, entry_id)
         async with context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
-            standby.check_not_held(entry.attached_node, "attach", context.tables.path(entry))
+            standby.check_not_held(entry.holder, "attach", context.tables.path(entry))
             # The client of a shared volume waits for as long as it cannot open it, so a missing key must fail here.
             context.data_key_of(entry)
             wanted = SharedAttachment(context.next_epoch(entry.epoch), explicit, read_only, by)
@@ -228,27 +222,32 @@ class Attachments:
             await self._sessions.commit_epoch(entry)
             self._context.on_event(event, {"volume": entry.id, "node": node, "epoch": entry.epoch})
 
-    async def release(self, path: str, entry_id: int, *, node: str) -> EntryRecord:
-        """Detach a volume from `node`, or from any node if `node` is empty. Do nothing if it is not attached there."""
+    async def release(self, path: str, entry_id: int, *, holder: Holder | None) -> EntryRecord:
+        """Detach a volume from `holder`, or from any holder if that is None. Do nothing if it is not attached there."""
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             if entry.shared:
-                # The next client that opens the volume fences the old epoch, so detaching needs no chunkserver.
-                entry = sharing.without_attachment(entry, node, self._context.next_epoch(entry.epoch))
-                await self.commit_sharing(entry, "volume_released", node)
+                return await self._release_shared(entry, holder)
+            if entry.holder is None or holder not in (None, entry.holder):
                 return entry
-            if not entry.attached_node or (node and node != entry.attached_node):
-                return entry
-            if not node:
-                standby.check_not_held(entry.attached_node, "release", self._context.tables.path(entry))
-            self._context.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
-            # The node knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
+            if holder is None:
+                standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
+            self._context.on_event("volume_released", {"volume": entry.id, **_log_fields(entry.holder)})
+            # The holder knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
             # attachment starts a new one.
             generation = entry.generation or int(not entry.read_only_attach)
-            return await self._store(
-                entry, attached_node="", read_only_attach=False, labels=_labels(entry), generation=generation
-            )
+            return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
+
+    async def _release_shared(self, entry: EntryRecord, holder: Holder | None) -> EntryRecord:
+        node = get_node_name(holder)
+        # Only nodes share volumes. The empty name of any other holder would stand for all nodes below.
+        if holder is not None and not node:
+            return entry
+        # The next client that opens the volume fences the old epoch, so detaching needs no chunkserver.
+        entry = sharing.without_attachment(entry, node, self._context.next_epoch(entry.epoch))
+        await self.commit_sharing(entry, "volume_released", node)
+        return entry
 
     async def _store(self, entry: EntryRecord, **changes: object) -> EntryRecord:
         entry = msgspec.structs.replace(entry, **changes)
@@ -317,10 +316,11 @@ class Attachments:
             where = self._context.tables.path(entry)
             self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
             if not epoch:
-                standby.check_not_held(entry.attached_node, "open", where)
+                standby.check_not_held(entry.holder, "open", where)
             if write and entry.read_only_attach:
+                to_holder = f" to {describe_holder(entry.holder)}" if entry.holder else ""
                 raise PermissionDenied(
-                    f"the volume is attached read-only to node {entry.attached_node}",
+                    f"the volume is attached read-only{to_holder}",
                     where=where,
                     todo="Open it for reading, or attach it for writing",
                 )
@@ -352,8 +352,8 @@ class Attachments:
         """
         if host in entry.hosts[:-1] and epoch < entry.epoch:
             raise Fenced(
-                f"another machine with the same node name ({entry.attached_node or 'unknown'}) has taken the volume "
-                "over",
+                f"another machine with the same node name ({get_node_name(entry.holder) or 'unknown'}) has taken the "
+                "volume over",
                 where=self._context.tables.path(entry),
                 todo="Give each node a unique name. To use the volume on this machine again, run "
                 "`curve volume release` and attach it",
@@ -376,7 +376,7 @@ class Attachments:
         )
         await self._sessions.commit_epoch(entry)
         self._context.on_event(
-            "volume_changed_machine", {"volume": entry.id, "node": entry.attached_node, "epoch": entry.epoch}
+            "volume_changed_machine", {"volume": entry.id, **_log_fields(entry.holder), "epoch": entry.epoch}
         )
         return entry
 
@@ -398,7 +398,7 @@ class Attachments:
         """Raise Fenced if `epoch` is older than the volume's epoch, or InvalidArgument if it is newer."""
         where = self._context.tables.path(entry)
         if epoch < entry.epoch:
-            holder = f", now attached to node {entry.attached_node}" if entry.attached_node else ""
+            holder = f", now attached to {describe_holder(entry.holder)}" if entry.holder else ""
             raise Fenced(
                 f"epoch {epoch} is stale: the volume is at epoch {entry.epoch}{holder}",
                 where=where,

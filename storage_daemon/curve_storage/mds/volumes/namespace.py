@@ -25,6 +25,7 @@ from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import snapshot_space, standby, volume_properties
+from curve_storage.model.holder import describe_holder
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.objectstore.api import VOLUME_LABEL
@@ -351,10 +352,10 @@ class Namespace:
 
     def check_unused(self, entry: EntryRecord, where: str) -> None:
         """Raise InUse if the volume is attached or open for writing, and FailedPrecondition for a standby volume."""
-        standby.check_not_held(entry.attached_node, "delete or roll back", where)
-        if entry.nodes:
+        standby.check_not_held(entry.holder, "delete or roll back", where)
+        if entry.holders:
             raise InUse(
-                f"the volume is attached to node {', '.join(entry.nodes)}",
+                f"the volume is attached to {', '.join(map(describe_holder, entry.holders))}",
                 where=where,
                 todo=f"Detach it there first, or release it: curve volume release {where}",
             )

@@ -17,9 +17,8 @@ from curve_storage.mds.state.records import EntryRecord, MountRecord, SessionRec
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.model import standby
+from curve_storage.model.holder import get_node_name
 from curve_storage.model.pool_names import is_local_pool
-from curve_storage.objectstore.protocol import address_of
 
 
 @dataclass(slots=True)
@@ -42,7 +41,7 @@ class NodeLiveness:
 
     def start(self) -> None:
         self._last_seen.clear()
-        self.holders()
+        self.holdings()
 
     def extend_deadlines(self, seconds: float) -> None:
         """Do not count the last `seconds` as time without contact from nodes: this MDS was rejecting requests."""
@@ -62,9 +61,9 @@ class NodeLiveness:
         if shared_node in entry.shared:
             self.record_contact(shared_node)
         elif session.write or entry.read_only_attach:
-            self.record_contact(entry.attached_node)
+            self.record_contact(get_node_name(entry.holder))
 
-    def holders(self) -> dict[str, NodeHoldings]:
+    def holdings(self) -> dict[str, NodeHoldings]:
         """Return the attached volumes and the mounts of each node, by node name.
 
         For a node that has not contacted this MDS yet, the time without contact is counted from the first such call.
@@ -72,15 +71,16 @@ class NodeLiveness:
         now = self._context.clock.monotonic()
         result = dict[str, NodeHoldings]()
         for entry in self._context.tables.entries.values():
-            for node in entry.nodes:
-                # The attachment of an object server or of a replication does not belong to a node.
-                if not entry.deleted_ms and not address_of(node) and not standby.is_holder(node):
+            if not entry.deleted_ms:
+                for node in entry.nodes:
                     result.setdefault(node, NodeHoldings()).volumes.append(entry)
         for mount in self._context.tables.mounts.values():
-            result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
+            # A mount that a restore has found belongs to no node until it contacts the MDS.
+            if mount.node:
+                result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
         self._last_seen = {node: self._last_seen.get(node, now) for node in result}
-        for node, holder in result.items():
-            holder.silent = now - self._last_seen[node]
+        for node, holdings in result.items():
+            holdings.silent = now - self._last_seen[node]
         return result
 
     async def fence(self, node: str, silent: float, volumes: Sequence[int], timeout: float) -> None:

@@ -1,7 +1,7 @@
 """The rules for shared volumes, which are attached to several nodes. This module performs no I/O.
 
 All nodes may read, but a shared volume has at most one writer like any other volume: its owner, which is the machine
-`hosts[0]` on the node `attached_node`. Every change of the owner or of the attachments starts a new epoch. An epoch
+`hosts[0]` on the node `holder`. Every change of the owner or of the attachments starts a new epoch. An epoch
 therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
 
 The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
+from curve_storage.model.holder import NodeHolder, describe_holder, get_node_name
 from curve_storage.model.pool_names import is_local_pool
 
 
@@ -31,11 +32,11 @@ def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, whe
             where=where,
             todo="Use a volume in a replicated pool",
         )
-    if entry.attached_node and not entry.shared:
+    if entry.holder is not None and not entry.shared:
         raise InUse(
-            f"cannot share the volume: it is attached to node {entry.attached_node} alone",
+            f"cannot share the volume: it is attached to {describe_holder(entry.holder)} alone",
             where=where,
-            todo="Detach it from that node first",
+            todo="Detach it there first",
         )
     if any(each.explicit != wanted.explicit for each in entry.shared.values()):
         raise InUse(
@@ -89,16 +90,16 @@ def with_owner(entry: EntryRecord, node: str, host: str, epoch: int, where: str)
         )
     # Even a request of the current owner starts an epoch, which invalidates the delayed requests of other nodes.
     return replace(
-        with_opened(entry, node), attached_node=node, hosts=(host,), epoch=epoch, generation=0, attach_epoch=0
+        with_opened(entry, node), holder=NodeHolder(node), hosts=(host,), epoch=epoch, generation=0, attach_epoch=0
     )
 
 
 def is_owner(entry: EntryRecord, node: str, host: str) -> bool:
     """Return whether a machine owns the volume. Its node name is not enough, because two machines may share one."""
-    return (entry.attached_node, entry.hosts) == (node, (host,))
+    return entry.holder == NodeHolder(node) and entry.hosts == (host,)
 
 
 def _with_attachments(entry: EntryRecord, shared: dict[str, SharedAttachment], epoch: int) -> EntryRecord:
-    if entry.attached_node not in shared:
-        entry = replace(entry, attached_node="", hosts=())
+    if get_node_name(entry.holder) not in shared:
+        entry = replace(entry, holder=None, hosts=())
     return replace(entry, shared=shared, epoch=epoch, generation=0, attach_epoch=0)

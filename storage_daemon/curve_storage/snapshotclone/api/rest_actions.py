@@ -15,6 +15,7 @@ from curve_storage import errors
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.tasks.manager import Manager
 
@@ -182,7 +183,7 @@ class _Request:
             raise _Refusal(
                 Code.UNSUPPORTED, "cannot replace the volume of a PVC or a file system. Restore into a new volume"
             )
-        if volume.attached_node or volume.shared or volume.snapshots:
+        if holder_messages.is_held(volume) or volume.shared or volume.snapshots:
             raise _Refusal(Code.INVALID_STATUS, "detach the volume and delete its local snapshots first")
         target = TargetVolume(
             path=volume.path,

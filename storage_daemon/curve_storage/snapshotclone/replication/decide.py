@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, Role, State
+from curve_storage.model.standby_content import PointId
+from curve_storage.snapshotclone.replication.format import Damage, Offer, Role, State
 
 
 @dataclass(frozen=True, kw_only=True)

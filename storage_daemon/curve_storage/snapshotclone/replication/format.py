@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
@@ -12,6 +11,7 @@ from msgspec import Meta
 from curve_storage.client.replications import MAX_DESCRIPTION_BYTES, MAX_GROUP_DESCRIPTION_BYTES, MAX_VOLUMES
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption
+from curve_storage.model.standby_content import PointId
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.snapshotclone.store.format import compress, decode, decompress
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
@@ -36,29 +36,6 @@ Description = Annotated[str, Meta(max_length=MAX_DESCRIPTION_BYTES)]
 def derive_id(*parts: object) -> str:
     """Return an ID of 16 hexadecimal digits that is a hash of the text of `parts`."""
     return hashlib.sha256("/".join(map(str, parts)).encode()).hexdigest()[:16]
-
-
-class PointId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """The ID of a recovery point (a snapshot of all replicated volumes), which is the same at both sites.
-
-    Attributes:
-        number: Higher than that of every complete point that its author knew of.
-        author: The ID of the site that took it.
-        nonce: Random, because a site that has lost its record may use a number again.
-    """
-
-    number: Annotated[int, Meta(ge=0)]
-    author: Id
-    nonce: Annotated[str, Meta(pattern=r"^[0-9a-f]{8}\Z")]
-
-    def __str__(self) -> str:
-        return f"{self.number}-{self.author}-{self.nonce}"
-
-    @classmethod
-    def parse(cls, text: str) -> PointId | None:
-        """Parse a recovery point's ID from its text form, NUMBER-AUTHOR-NONCE. Return None if the text is malformed."""
-        match = re.fullmatch(r"([0-9]+)-([0-9a-f]{16})-([0-9a-f]{8})", text)
-        return cls(int(match[1]), match[2], match[3]) if match else None
 
 
 class OfferedVolume(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,9 +13,11 @@ from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.model import standby
+from curve_storage.model.holder import ReplicationHolder
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.replication import format, records, status
 from curve_storage.snapshotclone.replication.bucket import Bucket, SharedStore
 from curve_storage.snapshotclone.replication.records import Member, Record, Settings
@@ -177,8 +179,9 @@ class ReplicationManager:
                 )
             if volume.encrypted:
                 check_keyring(self._context, volume.path)
-            if not volume.attached_node.startswith(standby.make_holder(request.name, "")):
-                standby.check_not_held(volume.attached_node, "replicate", volume.path)
+            holder = holder_messages.decode(volume.holder)
+            if isinstance(holder, ReplicationHolder) and holder.name != request.name:
+                standby.check_not_held(holder, "replicate", volume.path)
             uid = format.derive_id(self._cluster_id, volume.id, volume.created_ms, each.key)
             members[volume.id] = Member(uid=uid, key=each.key, volume_id=volume.id, description=each.description)
         return list(members.values())

@@ -22,9 +22,10 @@ from curve_storage.client.replications import (
     MAX_VOLUMES,
 )
 from curve_storage.errors import InvalidArgument
+from curve_storage.model.standby_content import PointId
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone.replication.format import MAX_INTERVAL_SECONDS, MAX_KEY_LENGTH, PointId, Role
+from curve_storage.snapshotclone.replication.format import MAX_INTERVAL_SECONDS, MAX_KEY_LENGTH, Role
 from curve_storage.units import KiB
 
 PREFIX = "replication/"

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import repeat
 from curve_storage.errors import Corruption, CurveError, DeadlineExceeded, Internal, NoBackupStore, NoSpace
+from curve_storage.model.standby_content import AtPoint, PointId
 from curve_storage.snapshotclone.replication import decide, format, records
 from curve_storage.snapshotclone.replication.bucket import Bucket
-from curve_storage.snapshotclone.replication.format import Damage, Offer, PointId, State
+from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 from curve_storage.snapshotclone.replication.records import LastPoint
 from curve_storage.snapshotclone.replication.transfer import Transfer
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_use
@@ -163,7 +164,7 @@ class Runner:
             is_held=any(map(local.content, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
             is_at_head=bool(local.points)
-            and set(map(local.content, record.active.values())) == {str(max(local.points))},
+            and set(map(local.content, record.active.values())) == {AtPoint(max(local.points))},
             is_demotion_interrupted=local.is_demotion_interrupted(),
             has_lost_volume=bool(local.incomplete and local.incomplete.snapshots),
             is_empty=not volumes,

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NotFound
 from curve_storage.model import volume_properties
+from curve_storage.model.standby_content import AtPoint, Empty
 from curve_storage.proto.snapshots_pb2 import Snapshot
 from curve_storage.snapshotclone.replication import blocks, format
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.decide import Send
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
-from curve_storage.snapshotclone.replication.volumes import EMPTY, LocalVolumes, Point, make_partial
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point, make_receiving
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.steps.slots import TransferState
 from curve_storage.snapshotclone.store.repository import UNREADABLE
@@ -168,18 +169,18 @@ class Transfer:
 
     async def _receive_volume(self, offer: Offer, offered: OfferedVolume, member: Member, base: Point | None) -> None:
         local = self._local
-        if local.content(member) == str(offer.point):
+        if local.content(member) == AtPoint(offer.point):
             return
         # A full copy replaces old data as it advances. If it emptied the volume first, a failover would have to write
         # all of the last point again, for which there may be neither time nor room.
-        is_replacing = offered.is_full and offered.has_changes and local.content(member) != EMPTY
+        is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
         if (offset := local.find_progress(member, offer.id)) is None:
             if not is_replacing:
                 async with self._bucket.store.hold_slot(self._state):
                     await local.revert(member, base)
             offset = 0
         while offered.has_changes and offset < offered.size:
-            async with local.open_for_writing(member, make_partial(offer.id, offset)) as volume:
+            async with local.open_for_writing(member, make_receiving(offer.id, offset)) as volume:
                 for count in range(OBJECTS_PER_MARK):
                     async with self._bucket.store.hold_slot(self._state):
                         try:
@@ -187,7 +188,7 @@ class Transfer:
                         except CurveError:
                             # Otherwise a store that fails often enough would prevent all progress.
                             if count:
-                                await local.mark(member, make_partial(offer.id, offset))
+                                await local.mark(member, make_receiving(offer.id, offset))
                             raise
                         self._bucket.store.charge(size := sum(len(each.data) for each in changes.extents))
                         await blocks.write(volume, changes.extents)
@@ -201,7 +202,7 @@ class Transfer:
                     self._on_progress()
                     if offset == offered.size:
                         break
-        await local.mark(member, str(offer.point))
+        await local.mark(member, AtPoint(offer.point))
 
     async def _download(self, offer: Offer, offered: OfferedVolume, offset: int) -> Changes:
         try:

@@ -1,15 +1,10 @@
 """The volumes and points of a replication at this site. Every operation can be repeated after an interruption.
 
-A point is a group of snapshots with a label. What a standby volume contains is recorded in the name of its holder (see
-`curve_storage.model.standby`), as one of:
+A point is a group of snapshots with a label. What a standby volume contains is recorded in its holder (see
+`curve_storage.model.standby_content`).
 
-- a point, or `empty`: exactly that.
-- `OFFER+OFFSET+NONCE`: the offer's base, with all of its changes before the offset and possibly some later ones.
-  During a full copy, anything may follow the offset.
-- `reverting+0+NONCE`: anything.
-
-The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The name
-therefore stays true whatever a deposed instance does, and it survives a loss of etcd.
+The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The recorded
+content therefore stays true whatever a deposed instance does, and it survives a loss of etcd.
 """
 
 from __future__ import annotations
@@ -30,21 +25,23 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import FailedPrecondition, NoSpace, NotFound, Unavailable
-from curve_storage.model import standby, volume_properties
+from curve_storage.model import volume_properties
+from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.model.standby import POINT_LABEL
+from curve_storage.model.standby_content import AtPoint, Empty, PointId, Receiving, Reverting, StandbyContent
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.replication import blocks, records
-from curve_storage.snapshotclone.replication.format import OfferedVolume, PointId
+from curve_storage.snapshotclone.replication.format import OfferedVolume
 from curve_storage.snapshotclone.replication.records import VOLUME_LABEL, Member, Record
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
 from curve_storage.snapshotclone.tasks import supervisor
 from curve_storage.units import CHUNK_SIZE
 
-EMPTY = "empty"
 SITE_LABEL = "snapshotclone.replication-site"
 """The label of the snapshots that a replication deletes itself. Its value is the ID of the site."""
 DIVERGED_LABEL = "snapshotclone.diverged"
@@ -69,15 +66,17 @@ class Point:
     snapshots: dict[str, Snapshot]
 
 
-def make_partial(offer: str, offset: int) -> str:
+def make_receiving(offer: str, offset: int) -> Receiving:
     """Return a unique marker which says that a standby volume has received the changes of `offer` up to `offset`."""
-    return f"{offer}+{offset}+{secrets.token_hex(4)}"
+    return Receiving(offer, offset, secrets.token_hex(4))
 
 
 def is_in_use(volume: Volume) -> bool:
     """Return whether a node or a client other than the replication has the volume."""
-    is_taken = volume.attached_node or volume.shared or volume.open_sessions
-    return bool(is_taken) and not standby.is_holder(volume.attached_node)
+    holder = holder_messages.decode(volume.holder)
+    if isinstance(holder, ReplicationHolder):
+        return False
+    return bool(holder or volume.shared or volume.open_sessions)
 
 
 class LocalVolumes:
@@ -157,7 +156,8 @@ class LocalVolumes:
     def _find_incomplete(self, points: Sequence[Point]) -> Point | None:
         found = {each.label.id: each for each in points}
         contents = set(map(self.content, self.record.active.values()))
-        if len(contents) == 1 and (received := PointId.parse(contents.pop())):
+        if len(contents) == 1 and isinstance(content := contents.pop(), AtPoint):
+            received = content.point
             # All volumes equal this point, even if it has no snapshots. Its exact time is then unknown.
             last = self.record.last_point
             label = PointLabel(received, last.taken_ms if last else self.record.settings.created_ms, {})
@@ -190,21 +190,21 @@ class LocalVolumes:
 
     # ---- Holding and writing
 
-    def content(self, member: Member) -> str:
-        """Return the marker that says what a standby volume contains, such as the ID of a recovery point.
+    def content(self, member: Member) -> StandbyContent | None:
+        """Return what a standby volume contains, or None if the volume is not attached to this replication."""
+        holder = holder_messages.decode(self.volumes.get(member.volume_id, Volume()).holder)
+        return holder.content if isinstance(holder, ReplicationHolder) and holder.name == self.name else None
 
-        The result is empty if the volume is not attached to this replication.
-        """
-        node = self.volumes.get(member.volume_id, Volume()).attached_node
-        content = standby.content_of(node)
-        return content if node == standby.make_holder(self.name, content) else ""
+    def _holder_with(self, content: StandbyContent | None) -> mds_pb2.Holder | None:
+        """Return the holder of this replication's volumes that have this content, for a request to the MDS."""
+        return None if content is None else holder_messages.encode(ReplicationHolder(self.name, content))
 
     def find_progress(self, member: Member, offer: str) -> int | None:
         """Return the offset up to which a volume has received a recovery point, or None if it is not receiving it."""
-        name, *rest = self.content(member).split("+")
-        return int(rest[0]) if name == offer else None
+        content = self.content(member)
+        return content.offset if isinstance(content, Receiving) and content.offer == offer else None
 
-    async def mark(self, member: Member, content: str) -> int:
+    async def mark(self, member: Member, content: StandbyContent) -> int:
         """Record what a standby volume contains, fence its earlier writers, and return the new epoch."""
         if not self.content(member):
             raise FailedPrecondition(
@@ -214,9 +214,9 @@ class LocalVolumes:
             )
         return await self._take_over(self.volumes[member.volume_id], content)
 
-    async def _take_over(self, volume: Volume, content: str) -> int:
+    async def _take_over(self, volume: Volume, content: StandbyContent) -> int:
         request = mds_pb2.AttachVolumeRequest(
-            volume=VolumeRef(id=volume.id), node=standby.make_holder(self.name, content), from_node=volume.attached_node
+            volume=VolumeRef(id=volume.id), holder=self._holder_with(content), from_holder=volume.holder
         )
         await self.context.table.confirm_leadership()
         reply = await self._mds.namespace.AttachVolume(request)
@@ -224,7 +224,7 @@ class LocalVolumes:
         return int(reply.epoch)
 
     @asynccontextmanager
-    async def open_for_writing(self, member: Member, content: str) -> AsyncIterator[BlockVolume]:
+    async def open_for_writing(self, member: Member, content: StandbyContent) -> AsyncIterator[BlockVolume]:
         """Fence a standby volume's earlier writers, record `content` as what it contains, and open it for writing."""
         epoch = await self.mark(member, content)
         # A successor that begins after this moment sees the new holder, and so knows of the writes.
@@ -244,8 +244,8 @@ class LocalVolumes:
 
     async def _release(self, volume: Volume) -> None:
         await self.context.table.confirm_leadership()
-        for node in [each.node for each in volume.shared] or [volume.attached_node]:
-            request = mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(id=volume.id), node=node)
+        for holder in [holder_messages.for_node(each.node) for each in volume.shared] or [volume.holder]:
+            request = mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(id=volume.id), holder=holder)
             self.volumes[volume.id] = (await self._mds.namespace.ReleaseVolume(request)).volume
 
     async def take_from_nodes(self, point: PointId) -> None:
@@ -256,7 +256,7 @@ class LocalVolumes:
         for member in self.record.active.values():
             if self.volumes[member.volume_id].shared:
                 await self._release(self.volumes[member.volume_id])
-            await self._take_over(self.volumes[member.volume_id], str(point))
+            await self._take_over(self.volumes[member.volume_id], AtPoint(point))
 
     # ---- Snapshots
 
@@ -275,18 +275,20 @@ class LocalVolumes:
         await self.delete_points(self.all_points.keys() - self.points.keys())
         label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
-        await self._take(self.snapshot_name(point), members, labels, str(point) if is_held else "")
+        await self._take(self.snapshot_name(point), members, labels, AtPoint(point) if is_held else None)
 
     async def preserve(self, point: Point) -> None:
         """Revert the volumes to a recovery point, and keep that content in snapshots that only a user deletes."""
         await self.return_to(point)
-        if members := [each for each in self.record.active.values() if self.content(each) == str(point.label.id)]:
+        if members := [each for each in self.record.active.values() if self.content(each) == AtPoint(point.label.id)]:
             name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
             await self._take(
-                f"{name}-{point.label.id.nonce}", members, {DIVERGED_LABEL: self.name}, str(point.label.id)
+                f"{name}-{point.label.id.nonce}", members, {DIVERGED_LABEL: self.name}, AtPoint(point.label.id)
             )
 
-    async def _take(self, name: str, members: Iterable[Member], labels: dict[str, str], content: str) -> Snapshot:
+    async def _take(
+        self, name: str, members: Iterable[Member], labels: dict[str, str], content: StandbyContent | None
+    ) -> Snapshot:
         request = snapshots_pb2.CreateRequest(
             volumes=[VolumeRef(id=each.volume_id) for each in members],
             name=name,
@@ -294,7 +296,7 @@ class LocalVolumes:
             skip_flush=True,
             for_backup=True,
             labels=labels,
-            holder=content and standby.make_holder(self.name, content),
+            holder=self._holder_with(content),
         )
         first: Snapshot = (await self._mds.snapshots.Create(request)).snapshots[0]
         return first
@@ -350,20 +352,22 @@ class LocalVolumes:
         changed = {
             each.volume_id: each
             for each in members
-            if self.content(each) != str(point.label.id) and point.snapshots[each.uid].volume_id == each.volume_id
+            if self.content(each) != AtPoint(point.label.id) and point.snapshots[each.uid].volume_id == each.volume_id
         }
         disks = await supervisor.find_short_disks(self.context, list(changed))
         return [changed[key] for key, disk in disks.items() if disk.used > supervisor.FULL or disk.is_volume_at_risk]
 
     async def _roll_back(self, member: Member, point: Point) -> None:
         """Return a volume to a point without taking space. Its next transfer is as large as a full copy."""
-        await self.mark(member, content := make_partial("reverting", 0))
+        content = Reverting(secrets.token_hex(4))
+        await self.mark(member, content)
         reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=point.snapshots[member.uid].sn)
-        holder = standby.make_holder(self.name, content)
         await self._mds.snapshots.Rollback(
-            snapshots_pb2.RollbackRequest(snapshot=reference, request_id=content, holder=holder)
+            snapshots_pb2.RollbackRequest(
+                snapshot=reference, request_id=f"revert-{content.nonce}", holder=self._holder_with(content)
+            )
         )
-        await self.mark(member, str(point.label.id))
+        await self.mark(member, AtPoint(point.label.id))
 
     async def revert(self, member: Member, point: Point | None) -> None:
         """Give a standby volume the content that it has in a recovery point, or make it empty if `point` is None.
@@ -371,11 +375,11 @@ class LocalVolumes:
         This rewrites the changed blocks. A snapshot rollback would give the volume new chunks, after which every block
         would count as changed.
         """
-        content = str(point.label.id) if point else EMPTY
+        content = AtPoint(point.label.id) if point else Empty()
         if self.content(member) == content:
             return
         await self.delete_stray_snapshots()
-        async with self.open_for_writing(member, make_partial("reverting", 0)) as volume:
+        async with self.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
             snapshot = point.snapshots[member.uid] if point else None
             if snapshot is None or snapshot.volume_id != member.volume_id:
                 await volume.discard(0, volume.size)
@@ -448,7 +452,7 @@ class LocalVolumes:
             create_parents=True,
         )
         volume = (await self._mds.namespace.CreateVolume(request)).volume
-        await self._take_over(volume, EMPTY)
+        await self._take_over(volume, Empty())
         member = Member(uid=offered.uid, key=offered.key, volume_id=volume.id)
         await self.save(replace(self.record, new_path="").with_members(member))
         await self.synchronize()
@@ -471,13 +475,13 @@ class LocalVolumes:
         await self._delete_unfinished()
         for member in self.record.members:
             if not member.has_left and member.uid not in kept:
-                if "+" in self.content(member):
+                if isinstance(self.content(member), (Receiving, Reverting)):
                     points = {key: point for key, point in self.all_points.items() if member.uid in point.snapshots}
                     await self.revert(member, points[max(points)] if points else None)
                 member = replace(member, has_left=True, is_retained=True)
                 await self.save(self.record.with_members(member))
                 await self.synchronize()
-            if member.has_left and self.content(member) == EMPTY:
+            if member.has_left and self.content(member) == Empty():
                 await self._delete_empty(self.volumes[member.volume_id])
             elif member.has_left:
                 await self.release([member])
@@ -496,7 +500,8 @@ class LocalVolumes:
 
     def is_demotion_interrupted(self) -> bool:
         """Return whether a demotion has marked the volumes as a new recovery point, but has not taken its snapshots."""
-        marks = [PointId.parse(self.content(each)) for each in self.record.active.values()]
-        own = [each for each in marks if each and each.author == self.record.settings.id]
+        contents = [self.content(each) for each in self.record.active.values()]
+        points = [each.point for each in contents if isinstance(each, AtPoint)]
+        own = [each for each in points if each.author == self.record.settings.id]
         taken = [key for key, point in self.all_points.items() if point.snapshots]
-        return bool(own) and own == marks and all(each < max(own) for each in taken)
+        return bool(own) and len(own) == len(contents) and all(each < max(own) for each in taken)

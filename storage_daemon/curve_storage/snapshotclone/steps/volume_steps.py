@@ -25,15 +25,15 @@ from curve_storage.errors import (
     PoolFull,
     ResourceExhausted,
 )
+from curve_storage.model.holder import TaskHolder, TaskRole
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
+from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import Task
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
 from curve_storage.units import CHUNK_SIZE, KiB
 
-_NODE_PREFIX = "snapshotclone:"
-"""The start of the node names to which staged volumes are attached. No real node has a colon in its name."""
 _ZEROS = bytes(64 * KiB)
 _POLL_SECONDS = 0.5
 
@@ -182,12 +182,11 @@ def nonzero_ranges(data: bytes) -> Iterator[tuple[int, int]]:
         yield start, len(data)
 
 
-async def _take_over(run: TaskRun, role: str) -> int:
-    """Attach the staged volume under a name of this term, which fences all other names, and return the epoch."""
+async def _take_over(run: TaskRun, role: TaskRole) -> int:
+    """Attach the staged volume to a holder of this term, which fences all other holders, and return the epoch."""
     await _check_not_rolled_back(run)
-    request = mds_pb2.AttachVolumeRequest(
-        volume=_staged(run.task), node=f"{_NODE_PREFIX}{run.context.term}:{role}", force=True
-    )
+    holder = holder_messages.encode(TaskHolder(run.context.term, role))
+    request = mds_pb2.AttachVolumeRequest(volume=_staged(run.task), holder=holder, force=True)
     return int((await run.context.mds.namespace.AttachVolume(request)).epoch)
 
 
@@ -219,8 +218,8 @@ async def publish(run: TaskRun) -> None:
         request = mds_pb2.RenameVolumeRequest(volume=staged, target_path=target.path)
         volume = (await namespace.RenameVolume(request)).volume
     # A deposed instance may have attached the volume just before it was renamed.
-    if volume.attached_node.startswith(_NODE_PREFIX):
-        await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=by_id, node=volume.attached_node))
+    if isinstance(holder_messages.decode(volume.holder), TaskHolder):
+        await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=by_id, holder=volume.holder))
 
 
 async def clean_up(run: TaskRun) -> None:

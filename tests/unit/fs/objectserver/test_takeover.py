@@ -21,6 +21,7 @@ from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, MAX_OBJECT_SIZE, GiB
 from curve_storage.wire.channel import ChannelPool
 from tests.support.memory_blocks import MemoryBlocks
@@ -46,20 +47,20 @@ class Mds:
     async def GetVolume(self, request: Any, timeout: float) -> Any:
         if self._caller in self._rig.cut_off:
             raise Unavailable("no MDS answers")
-        return pb.VolumeReply(volume=pb.Volume(attached_node=self._rig.attached))
+        return pb.VolumeReply(volume=pb.Volume(holder=holder_messages.encode(self._rig.attached)))
 
     async def AttachVolume(self, request: Any, timeout: float) -> Any:
         rig = self._rig
         assert request.volume.id == 7, "another volume may have its path"
         if rig.attached:
             raise InUse("it is attached")
-        rig.attached, rig.epoch, rig.blocks.fenced = request.node, rig.epoch + 1, True
+        rig.attached, rig.epoch, rig.blocks.fenced = holder_messages.decode(request.holder), rig.epoch + 1, True
         rig.blocks = Blocks(GiB, content=rig.blocks.content)
         return pb.AttachVolumeReply(epoch=rig.epoch)
 
     async def ReleaseVolume(self, request: Any, timeout: float) -> None:
-        if self._rig.attached == request.node:
-            self._rig.attached = ""
+        if self._rig.attached == holder_messages.decode(request.holder):
+            self._rig.attached = None
 
     async def close(self) -> None:
         pass
@@ -70,7 +71,7 @@ class Rig:
 
     def __init__(self) -> None:
         self.first, self.second = (f"127.0.0.1:{port}" for port in free_ports(2))
-        self.attached = ""
+        self.attached = None
         self.epoch = 0
         self.blocks = Blocks(GiB)
         self.cut_off = set[str]()
@@ -146,7 +147,7 @@ async def test_stale_attachment_of_server_restarted_at_same_address_is_replaced(
 async def test_server_that_cannot_open_attached_volume_loses_it(rig: Rig) -> None:
     holder = rig.servers[rig.second].failover
     assert holder is not None
-    rig.attached, rig.blocks.fenced, rig.cut_off = holder.name, True, {rig.second}
+    rig.attached, rig.blocks.fenced, rig.cut_off = holder.identity, True, {rig.second}
     assert await read(rig.store(rig.first)) == b"old"
 
 
