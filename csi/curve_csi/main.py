@@ -27,7 +27,8 @@ from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
 from curve_csi.spec import topology
 from curve_kube import credentials
-from curve_kube import rest as client
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError
@@ -59,7 +60,7 @@ class Driver:
         self._nodes = create_node_directory(options.nodes)
         self._servers: list[aio.Server] = []
         self._cluster: Cluster | None = None
-        self._api: client.RestClient | None = None
+        self._kube: KubeClient | None = None
         self._host: VolumeHostClient | None = None
         self._http: HttpEndpoint | None = None
         self._registrations: list[Registration] = []
@@ -74,16 +75,16 @@ class Driver:
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
             if options.replication_namespace and options.kind == "block":
-                self._api = client.RestClient(credentials.in_cluster_or_kubeconfig())
+                self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
                 drivers = {each.kind: each.driver for each in options.for_each_driver()}
-                replications = ReplicationController(self._api, self._cluster, options.replication_namespace, drivers)
+                replications = ReplicationController(self._kube, self._cluster, options.replication_namespace, drivers)
                 self._background_tasks.append(asyncio.create_task(replications.run()))
         if options.role in ("node", "all"):
             self._host = VolumeHostClient(options.volumehost)
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                client.RestClient(credentials.in_cluster(), short_lived=True),
+                KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True)),
                 options.node,
                 options.signer,
                 options.client,
@@ -105,9 +106,9 @@ class Driver:
         if self._cluster is not None:
             controller, background_tasks = services.controller(options, self._cluster, self._nodes)
             self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
-            if self._api is not None:
+            if self._kube is not None:
                 kind = BlockGuard if options.kind == "block" else SharedGuard
-                guard = kind(controller, self._api, options.replication_namespace, self._cluster, options.driver)
+                guard = kind(controller, self._kube, options.replication_namespace, self._cluster, options.driver)
                 controller = cast(csi_pb2_grpc.ControllerServicer, guard)
             csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
             if services.add_snapshot_services:
@@ -171,8 +172,8 @@ class Driver:
         if self._http is not None:
             await self._http.stop()
         await self._nodes.close()
-        if self._api is not None:
-            await self._api.close()
+        if self._kube is not None:
+            await self._kube.close()
         if self._cluster is not None:
             await self._cluster.close()
         if self._host is not None:

@@ -17,6 +17,8 @@ from curve_csi.block.snapshots import ids as block_snapshots
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.snapshots import ids as fs_snapshots
 from curve_csi.snapshots import claims, handles
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import claim_backups
 from curve_storage.block.chunkserver.copyset import commands, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
@@ -284,7 +286,7 @@ class KubernetesNames(Sample):
             "static volume": str(fs_id.VolumeId("", "shared", "data/set")),
             "shared snapshot": str(fs_snapshots.create("c", "shared", "snapshot-1")),
             "derived": self._derived_names(),
-            "labels": claims.labels_of(self._CLAIM),
+            "labels": claims.labels_of(from_manifest(PersistentVolumeClaim, self._CLAIM)),
         }
         (directory / "names.json").write_text(json.dumps(names, indent=1))
 

@@ -13,7 +13,8 @@ import os
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_storage.aio.fair_queue import FairQueue
-from curve_storage.errors import CurveError, Unavailable
+from curve_storage.aio.repeat import StopRepeating, repeat
+from curve_storage.errors import Unavailable
 from curve_storage.telemetry import logs
 
 _RETRY_SECONDS = 5.0
@@ -61,13 +62,12 @@ class DeviceHolder:
 
     async def resume(self, volumes: VolumeHostClient) -> None:
         """After a restart of the driver, reopen the devices that are published to pods, retrying on failure."""
-        while True:
-            try:
-                for attachment in await volumes.attachments():
-                    if attachment.device:
-                        await self.hold(attachment.volume_id, attachment.device)
-            except CurveError as error:
-                log.info("cannot open the devices of published volumes yet; retrying", reason=str(error))
-                await asyncio.sleep(_RETRY_SECONDS)
-            else:
-                return
+
+        async def reopen() -> None:
+            for attachment in await volumes.attachments():
+                if attachment.device:
+                    await self.hold(attachment.volume_id, attachment.device)
+            raise StopRepeating
+
+        failure = "cannot open the devices of published volumes yet; retrying"
+        await repeat("published devices", reopen, interval=_RETRY_SECONDS, log=log, failure=failure)

@@ -22,7 +22,8 @@ from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.services import BackgroundTask, Services
 from curve_kube import credentials
-from curve_kube.rest import RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import SystemClock
 
@@ -49,7 +50,9 @@ def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tup
     if options.trim_interval:
         tasks.append(Trimmer(host, service.trim_gate, options.trim_interval, options.trim_state, SystemClock()).run)
     if options.ownership_port:
-        api = OwnershipApi(host, RestClient(credentials.in_cluster(), short_lived=True), options.driver)
+        api = OwnershipApi(
+            host, KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True)), options.driver
+        )
         tasks.append(partial(api.serve, options.ownership_port))
     return service, tasks
 

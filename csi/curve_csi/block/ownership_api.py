@@ -25,7 +25,9 @@ from aiohttp import web
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_kube.rest import RestClient
+from curve_kube.client import KubeClient
+from curve_kube.objects.access import TokenReview
+from curve_kube.objects.decoding import from_manifest
 from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import (
     CurveError,
@@ -41,7 +43,6 @@ from curve_storage.system.http_options import SERVER_OPTIONS
 from curve_storage.system.listener import MAX_CONNECTIONS, Listener, serve_protocol
 from curve_storage.telemetry import logs
 
-_TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 _POD_UID = "authentication.kubernetes.io/pod-uid"
 _MAX_CONCURRENT_REVIEWS = 4
 """Limits the load that unauthenticated callers can put on the API server."""
@@ -65,7 +66,7 @@ class OwnershipApi:
     `audience`.
     """
 
-    def __init__(self, volumes: VolumeHostClient, kube: RestClient, audience: str) -> None:
+    def __init__(self, volumes: VolumeHostClient, kube: KubeClient, audience: str) -> None:
         self._host = volumes
         self._kube = kube
         self._audience = audience
@@ -130,12 +131,12 @@ class OwnershipApi:
         """Return the UID of the pod that a token belongs to."""
         review = {"spec": {"token": token, "audiences": [self._audience]}}
         try:
-            status = (await self._kube.create(_TOKEN_REVIEWS, review))["status"]
+            status = from_manifest(TokenReview, await self._kube.create(TokenReview, review)).status
         except CurveError as error:
             raise Unavailable(f"cannot verify the pod's token: {error.what}", todo=error.todo) from error
-        pods = status.get("user", {}).get("extra", {}).get(_POD_UID)
-        if status.get("authenticated") and self._audience in status.get("audiences", ()) and pods:
-            return str(pods[0])
+        pods = status.user.extra.get(_POD_UID)
+        if status.authenticated and self._audience in status.audiences and pods:
+            return pods[0]
         raise self._invalid_token()
 
     def _invalid_token(self) -> Unauthenticated:

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from urllib.parse import quote
 
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_kube import credentials
-from curve_kube.rest import Manifest, RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.errors import ConfigError, PermissionDenied
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import claims, logs
 
 PersistentVolumeReader = Callable[[str], Awaitable[Manifest | None]]
-"""Returns the PersistentVolume with a name, or None if there is none."""
+"""Returns the PersistentVolume with a name, or None. It is plain JSON, because its whole spec is recorded."""
 
 log = logs.get("curve_csi.block.trash")
 
@@ -22,8 +25,8 @@ log = logs.get("curve_csi.block.trash")
 async def read_persistent_volume(name: str) -> Manifest | None:
     """Read a PersistentVolume from Kubernetes. Raises Unavailable if the API server does not answer."""
     try:
-        api = RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True)
-        return await api.get(f"/api/v1/persistentvolumes/{quote(name, safe='')}")
+        kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig(), short_lived=True))
+        return await kube.get_manifest(PersistentVolume, name)
     # Retrying would not help, and the volume's data can be recovered without its PersistentVolume.
     except (ConfigError, PermissionDenied) as error:
         log.warning(
@@ -42,11 +45,12 @@ async def record_persistent_volume(
     found = await read(name) if name else None
     if not name or found is None:
         return
-    spec = found["spec"]
-    if spec.get("csi", {}).get("volumeHandle") != csi_id or "claimRef" not in spec:
+    persistent = from_manifest(PersistentVolume, found)
+    claim = persistent.spec.claim_ref
+    if persistent.handle != csi_id or claim is None:
         return
-    claim = {key: spec["claimRef"][key] for key in ("namespace", "name")}
-    labels = claims.labels_for(claim["namespace"], claim["name"], name)
-    labels[claims.SPEC_LABEL] = json.dumps(spec | {"claimRef": claim}, separators=(",", ":"))
+    labels = claims.labels_for(claim.namespace, claim.name, name)
+    spec = found["spec"] | {"claimRef": {"namespace": claim.namespace, "name": claim.name}}
+    labels[claims.SPEC_LABEL] = json.dumps(spec, separators=(",", ":"))
     request = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
     await backend.client.namespace.UpdateVolume(request, timeout=MDS_TIMEOUT)

@@ -13,6 +13,7 @@ import msgspec
 from curve_csi.block.trim_schedule import TrimSchedule
 from curve_csi.host import commands, mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, Internal
 from curve_storage.proto import volumehost_pb2 as host
@@ -126,12 +127,9 @@ class Trimmer:
 
     async def run(self) -> None:
         """Trim volumes until the task is cancelled."""
-        while True:
-            try:
-                await self.trim_due()
-            except CurveError as error:
-                log.info("cannot list the volumes to trim; retrying", reason=str(error))
-            await asyncio.sleep(min(_POLL_SECONDS, self._interval / 4))
+        interval = min(_POLL_SECONDS, self._interval / 4)
+        failure = "cannot list the volumes to trim; retrying"
+        await repeat("trim", self.trim_due, interval=interval, log=log, failure=failure)
 
     async def trim_due(self) -> None:
         """Trim the volumes that are due. Raises CurveError if the volume host does not answer."""
@@ -155,6 +153,7 @@ class Trimmer:
         length = RANGE_BYTES
         while (attachment := await self._host.find(volume)) and (staging := _find_staging_path(attachment)):
             trimmed = await self._gate.trim(staging, offset, length)
+            note_progress()
             offset += length
             if trimmed is None or offset >= attachment.size:
                 self._schedule.record_completion(volume, self._clock.wall())

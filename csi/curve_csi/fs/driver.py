@@ -12,7 +12,8 @@ from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.services import BackgroundTask, Services
 from curve_kube import credentials
-from curve_kube import rest as client
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
 from curve_storage.client.cluster import Cluster
 
 
@@ -22,8 +23,8 @@ def _controller(
     backend = FilesystemBackend(cluster)
     background_tasks: list[BackgroundTask] = []
     if options.publish and cluster.config.tls is not None:
-        api = client.RestClient(credentials.in_cluster(), short_lived=True)
-        background_tasks.append(MountAccessPublisher(api, cluster.mds, options.driver).run)
+        kube = KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True))
+        background_tasks.append(MountAccessPublisher(kube, cluster.mds, options.driver).run)
     return ControllerService(backend, options.driver), background_tasks
 
 

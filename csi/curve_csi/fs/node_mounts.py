@@ -25,6 +25,7 @@ from curve_csi.fs.volume_id import VolumeId
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_storage.aio.repeat import repeat
 from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 from curve_storage.fuse.mount import SHARED_TYPE
 from curve_storage.proto import volumehost_pb2 as host
@@ -183,7 +184,9 @@ class NodeMounts:
 
     async def sweep(self) -> None:
         """Periodically release the unused mounts that an earlier plugin process or a cancelled call left behind."""
-        while True:
-            for filesystem in os.listdir(self._directory):
-                await self.release(filesystem)
-            await asyncio.sleep(SWEEP_INTERVAL)
+        failure = "failed to look for unused mounts; retrying"
+        await repeat("unused mounts", self._release_unused, interval=SWEEP_INTERVAL, log=log, failure=failure)
+
+    async def _release_unused(self) -> None:
+        for filesystem in os.listdir(self._directory):
+            await self.release(filesystem)

@@ -12,18 +12,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from curve_kube import rest as kubernetes_api
+from curve_kube.client import KubeClient
+from curve_kube.objects.access import CertificateSigningRequest
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import CurveError, PermissionDenied
+from curve_storage.errors import PermissionDenied
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.rpc.channel import read_pem
 from curve_storage.telemetry import logs, metrics
@@ -38,7 +40,6 @@ This is one hour, plus the day by which the CA's certificate is backdated.
 _CHECK_INTERVAL: Final = 10.0
 _INITIAL_POLL_DELAY: Final = 0.1
 _MAX_RETRY_DELAY: Final = 600.0
-_REQUESTS: Final = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 
 log = logs.get("curve_csi.kube.node_certificate")
 
@@ -89,6 +90,10 @@ def _is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) ->
     return True
 
 
+class _SignerRefused(PermissionDenied):
+    """The operator has denied a request, or has issued an unusable certificate."""
+
+
 class NodeCertificate:
     """Keeps this node's certificate valid.
 
@@ -98,36 +103,47 @@ class NodeCertificate:
 
     def __init__(
         self,
-        api: kubernetes_api.RestClient,
+        kube: KubeClient,
         node: str,
         signer: str,
         client: Path,
         directory: Path,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        self._api = api
+        self._kube = kube
         self._node = node
         self._signer = signer
         self._client = client
         self._directory = directory
         self._now = now
+        self._backoff = Backoff(1.0, _MAX_RETRY_DELAY)
+        self._pause = _CHECK_INTERVAL
         self.problem: str | None = "this node's certificate has not been checked yet"
         """Why the node cannot authenticate, or None. The operator learns this from the pod's readiness."""
 
     async def run(self) -> None:
         """Check and renew the certificate periodically until the task is cancelled."""
-        backoff = Backoff(1.0, _MAX_RETRY_DELAY)
-        while True:
-            try:
-                pause = _CHECK_INTERVAL if await self.renew_if_needed() else _MAX_RETRY_DELAY
-                backoff.reset()
-            except (CurveError, OSError) as error:
-                log.warning("failed to obtain a new node certificate; retrying", reason=str(error))
-                # Back off longer if the signer refused, because each refused request stays for an hour. A request that
-                # the API server refused was never created.
-                refused = isinstance(error, PermissionDenied) and not str(error.where).startswith(_REQUESTS)
-                pause = backoff.next() if refused else min(backoff.next(), _CHECK_INTERVAL)
-            await asyncio.sleep(pause)
+        await repeat(
+            "node certificate",
+            self._check,
+            interval=lambda: self._pause,
+            log=log,
+            failure="failed to obtain a new node certificate; retrying",
+        )
+
+    async def _check(self) -> None:
+        """Renew the certificate if that is needed, and choose the pause before the next check."""
+        try:
+            self._pause = _CHECK_INTERVAL if await self.renew_if_needed() else _MAX_RETRY_DELAY
+        # Back off longer if the signer refused, because each refused request stays for an hour. A request that the API
+        # server refused was never created.
+        except _SignerRefused:
+            self._pause = self._backoff.next()
+            raise
+        except Exception:
+            self._pause = min(self._backoff.next(), _CHECK_INTERVAL)
+            raise
+        self._backoff.reset()
 
     async def renew_if_needed(self) -> bool:
         """Request a new certificate if one is needed, and wait for it without a timeout.
@@ -163,7 +179,7 @@ class NodeCertificate:
                 "node's is wrong"
             )
         if why:
-            raise PermissionDenied(f"the issued certificate is unusable: {why}", where=self._signer)
+            raise _SignerRefused(f"the issued certificate is unusable: {why}", where=self._signer)
         await asyncio.to_thread(node_certificate.store, self._directory, cert, private)
         self._update_status(cert, private, ca_bundle)
         log.info("stored a new node certificate")
@@ -206,15 +222,17 @@ class NodeCertificate:
                 "request": base64.b64encode(request.public_bytes(serialization.Encoding.PEM)).decode(),
             },
         }
-        name = (await self._api.create(_REQUESTS, body))["metadata"]["name"]
+        name = (await self._kube.create(CertificateSigningRequest, body))["metadata"]["name"]
         backoff = Backoff(_INITIAL_POLL_DELAY, _CHECK_INTERVAL)
         while True:
+            # Waiting for an operator that is down is no hang.
+            note_progress()
             await asyncio.sleep(backoff.next())
-            status: dict[str, Any] = (await self._api.read(f"{_REQUESTS}/{name}")).get("status") or {}
-            if status.get("certificate"):
-                return base64.b64decode(status["certificate"])
-            for condition in status.get("conditions") or ():
-                if condition["type"] != "Approved":
-                    raise PermissionDenied(
-                        f"the certificate signing request was refused: {condition.get('message')}", where=name
+            status = (await self._kube.require(CertificateSigningRequest, name)).status
+            if status.certificate:
+                return base64.b64decode(status.certificate)
+            for condition in status.conditions:
+                if condition.type != "Approved":
+                    raise _SignerRefused(
+                        f"the certificate signing request was refused: {condition.message}", where=name
                     )

@@ -6,11 +6,12 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, Protocol
-from urllib.parse import quote
 
 from curve_csi.spec import topology
 from curve_kube import credentials
-from curve_kube.rest import Manifest, RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
+from curve_kube.objects.core import Node
 from curve_storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
 _MAX_ATTEMPTS: Final = 4
@@ -49,16 +50,15 @@ class FixedNodes:
 class KubernetesNodes:
     """Reads Node objects from Kubernetes, which requires the permission to get nodes."""
 
-    def __init__(self, api: RestClient) -> None:
-        self._api = api
+    def __init__(self, kube: KubeClient) -> None:
+        self._kube = kube
 
-    async def _read(self, node: str) -> Manifest | None:
-        path = f"/api/v1/nodes/{quote(node, safe='')}"
+    async def _read(self, node: str) -> Node | None:
         try:
             for _ in range(_MAX_ATTEMPTS - 1):
                 with suppress(Unavailable):
-                    return await self._api.get(path)
-            return await self._api.get(path)
+                    return await self._kube.get(Node, node)
+            return await self._kube.get(Node, node)
         # The driver lacks the permission, not its caller, so the caller should retry.
         except (PermissionDenied, Unauthenticated) as error:
             raise Unavailable(
@@ -70,10 +70,10 @@ class KubernetesNodes:
 
     async def labels(self, node: str) -> Mapping[str, str]:
         found = await self._read(node)
-        return dict(found["metadata"].get("labels") or {}) if found else {}
+        return found.metadata.labels if found else {}
 
     async def close(self) -> None:
-        await self._api.close()
+        await self._kube.close()
 
 
 def create_node_directory(fixed: dict[str, str]) -> NodeDirectory:
@@ -83,4 +83,4 @@ def create_node_directory(fixed: dict[str, str]) -> NodeDirectory:
     """
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
-    return KubernetesNodes(RestClient(credentials.in_cluster()))
+    return KubernetesNodes(KubeClient(DirectConnection(credentials.in_cluster())))

@@ -14,7 +14,9 @@ from curve_csi.block import volume_id as block_id
 from curve_csi.block.backend import MDS_TIMEOUT
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.backend import FilesystemBackend
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.meta import ObjectReference
+from curve_kube.objects.storage import PersistentVolume
+from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.fs.admin import quotas
@@ -26,31 +28,32 @@ _Labels = dict[int | tuple[str, str], dict[str, str]]
 """Labels by the ID of a block volume, or by the names of a file system and a directory."""
 
 
-def _is_claimed(volume: Manifest) -> bool:
-    """A released PersistentVolume still names its deleted PVC, although a new PVC may have that name."""
-    return "claimRef" in volume["spec"] and volume.get("status", {}).get("phase") not in ("Released", "Failed")
+def _claim_of(volume: PersistentVolume) -> ObjectReference | None:
+    """Return a PersistentVolume's PVC. A released one still names its deleted PVC, whose name a new PVC may have."""
+    return None if volume.status.phase in ("Released", "Failed") else volume.spec.claim_ref
 
 
-def choose_labels(volumes: list[Manifest], drivers: Mapping[str, str], cluster_id: str) -> _Labels:
+def choose_labels(volumes: list[PersistentVolume], drivers: Mapping[str, str], cluster_id: str) -> _Labels:
     """Return the labels that name the PVC of each volume or quota directory, derived from the PersistentVolumes.
 
     If several PersistentVolumes refer to the same storage, the oldest one that has a PVC wins.
     """
 
-    def rank(volume: Manifest) -> tuple[bool, str, str]:
-        return not _is_claimed(volume), volume["metadata"]["creationTimestamp"], volume["metadata"]["name"]
+    def rank(volume: PersistentVolume) -> tuple[bool, str, str]:
+        return _claim_of(volume) is None, volume.metadata.creation_timestamp, volume.name
 
     wanted: _Labels = {}
-    for volume in sorted((each for each in volumes if "csi" in each["spec"]), key=rank):
-        driver = volume["spec"]["csi"]["driver"]
-        handle = volume["spec"]["csi"]["volumeHandle"]
-        claim = volume["spec"]["claimRef"] if _is_claimed(volume) else {}
-        labels = claims.labels_for(claim.get("namespace", ""), claim.get("name", ""), volume["metadata"]["name"])
+    for volume in sorted(volumes, key=rank):
+        claim = _claim_of(volume) or ObjectReference()
+        labels = claims.labels_for(claim.namespace, claim.name, volume.name)
         # A manually created PersistentVolume may have a malformed handle.
         with suppress(NotFound):
-            if driver == drivers.get("block") and (block := block_id.parse(handle)).cluster == cluster_id:
+            if volume.driver == drivers.get("block") and (block := block_id.parse(volume.handle)).cluster == cluster_id:
                 wanted.setdefault(block.number, labels)
-            elif driver == drivers.get("fs") and (shared := fs_id.parse(handle)).cluster in ("", cluster_id):
+            elif volume.driver == drivers.get("fs") and (shared := fs_id.parse(volume.handle)).cluster in (
+                "",
+                cluster_id,
+            ):
                 wanted.setdefault((shared.filesystem, shared.directory), labels)
     return wanted
 
@@ -67,7 +70,7 @@ class ClaimLabeler:
         self._drivers = drivers
         self._previous: _Labels = {}
 
-    async def reconcile(self, volumes: list[Manifest]) -> None:
+    async def reconcile(self, volumes: list[PersistentVolume]) -> None:
         """Update the PVC labels of volumes and quota directories from these PersistentVolumes. Raises CurveError."""
         current = await asyncio.to_thread(choose_labels, volumes, self._drivers, await self._filesystems.cluster_id())
         # Clear only what has lost its PersistentVolume, because a new volume does not have one yet.
@@ -87,6 +90,7 @@ class ClaimLabeler:
         namespace = self._cluster.mds.namespace
         request = mds.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_SIZE)
         while True:
+            note_progress()
             page = await namespace.ListDirectory(request, timeout=MDS_TIMEOUT)
             for volume in page.entries:
                 if (labels := wanted.get(volume.id)) and claims.claim_of(labels) != claims.claim_of(volume.labels):

@@ -16,9 +16,10 @@ from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_csi.recovery.restore_events import RestoreEvents
 from curve_kube import credentials
-from curve_kube.rest import RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_csi.recovery")
@@ -72,7 +73,8 @@ class Recovery:
         async def check_lost_nodes() -> None:
             inventory = await node_inventory.fetch_inventory(cluster, options.node_loss_after)
             await lost.reconcile(inventory)
-            await asyncio.sleep(max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval))
+            with idle():
+                await asyncio.sleep(max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval))
 
         async def check_dead_mounts() -> None:
             await dead.reconcile(await node_inventory.fetch_inventory(cluster, node_inventory.ONLY_UNOPENED))
@@ -114,23 +116,13 @@ def create_recovery(options: Options, cluster: Cluster) -> Recovery:
     return Recovery(
         options,
         cluster,
-        KubeObjects(RestClient(credentials.in_cluster_or_kubeconfig()), options.recover, cluster.clock),
+        KubeObjects(
+            KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig())), options.recover, cluster.clock
+        ),
         RecoveryTiming(),
     )
 
 
-async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) -> None:
-    """Run `work` forever. Consecutive errors of the same type are logged only once."""
-    failed: type[CurveError] | None = None
-    while True:
-        try:
-            await work()
-            failed = None
-        except CurveError as error:
-            if failed is not (failed := type(error)):
-                log.warning(
-                    "a check for nodes or pods that need recovery failed; retrying", round=what, reason=str(error)
-                )
-        except Exception:
-            log.exception("a check for nodes or pods that need recovery failed; retrying", round=what)
-        await asyncio.sleep(pause)
+async def _repeat(name: str, interval: float, check: Callable[[], Awaitable[None]]) -> None:
+    failure = "a check for nodes or pods that need recovery failed; retrying"
+    await repeat(name, check, interval=interval, log=log, failure=failure, restart_helps=True)

@@ -82,8 +82,10 @@ class DeadMountRecovery:
                 pod, "CurveMountDead", f"A volume of this pod was fenced on node {name}. {outcome}"
             )
         for volume in unopened.values():
-            attachment = await objects.attachment(inventory.handle(volume), name) or {}
-            epoch = attachment.get("status", {}).get("attachmentMetadata", {}).get(EPOCH, "")
+            attachment = await objects.attachment(inventory.handle(volume), name)
+            if attachment is None:
+                continue
+            epoch = attachment.status.attachment_metadata.get(EPOCH, "")
             # Staging with an outdated epoch cannot succeed. Kubernetes recreates the VolumeAttachment with the current
             # one.
             if epoch.isdigit() and int(epoch) < volume.epoch:

@@ -10,14 +10,18 @@ from datetime import UTC, datetime
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.rest import Manifest, RestClient, path_segment
+from curve_kube.client import KubeClient
+from curve_kube.objects import pods as kubernetes
+from curve_kube.objects.core import Event, Lease, Node
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest, ObjectReference
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, VolumeAttachment
 from curve_storage.clock import Clock
-from curve_storage.errors import AlreadyExists, CurveError, NotFound
+from curve_storage.errors import Aborted, AlreadyExists, CurveError, NotFound
 from curve_storage.telemetry import logs
 
-_NODES = "/api/v1/nodes"
-_ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
-_LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+_KUBELET_LEASES = "kube-node-lease"
+"""The namespace of the Leases that the kubelets renew."""
 _KUBERNETES_TAINTS = (pod_policy.UNREACHABLE, "node.kubernetes.io/not-ready")
 _MAX_SINGLE_CLAIMS = 64
 """If the pods of a namespace name more PVCs than this on one node, its PVCs are listed instead of read one by one."""
@@ -28,27 +32,15 @@ _EVENT_DEDUP_SECONDS = 600
 log = logs.get("curve_csi.recovery")
 
 
-def _path(pod: Pod) -> str:
-    return f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}"
-
-
-def _taints(node: Manifest) -> list[Manifest]:
-    return node["spec"].get("taints") or []
-
-
-def _has_kubernetes_taint(node: Manifest) -> bool:
+def _has_kubernetes_taint(node: Node) -> bool:
     """Return whether Kubernetes itself has tainted the node against new pods."""
-    return any(each["key"] in _KUBERNETES_TAINTS and each["effect"] == "NoSchedule" for each in _taints(node))
+    return any(each.key in _KUBERNETES_TAINTS and each.effect == "NoSchedule" for each in node.spec.taints)
 
 
-def _is_pending(claim: Manifest) -> bool:
-    return bool(claim.get("status", {}).get("phase") == "Pending")
-
-
-def _belongs_to_another(volume: Manifest, namespace: str, claim: str) -> bool:
+def _belongs_to_another(volume: PersistentVolume, namespace: str, claim: str) -> bool:
     """Return whether a PersistentVolume is bound to another PVC, whose pods a forged reference must not hold back."""
-    reference = volume["spec"].get("claimRef")
-    return bool(reference) and (reference.get("namespace"), reference.get("name")) != (namespace, claim)
+    reference = volume.spec.claim_ref
+    return reference is not None and (reference.namespace, reference.name) != (namespace, claim)
 
 
 class KubeObjects:
@@ -57,8 +49,8 @@ class KubeObjects:
     `drivers` maps each driver kind ("block" or "fs") to the driver's name.
     """
 
-    def __init__(self, api: RestClient, drivers: Mapping[str, str], clock: Clock) -> None:
-        self._api = api
+    def __init__(self, kube: KubeClient, drivers: Mapping[str, str], clock: Clock) -> None:
+        self._kube = kube
         self._drivers = drivers
         self._clock = clock
         self._name = drivers.get("block") or drivers["fs"]
@@ -66,61 +58,52 @@ class KubeObjects:
         self._recorded_events: tuple[int, set[str]] = (0, set())
 
     async def close(self) -> None:
-        await self._api.close()
+        await self._kube.close()
 
-    async def node(self, name: str) -> Manifest | None:
-        return await self._find(_NODES, name)
+    async def node(self, name: str) -> Node | None:
+        return await self._kube.get(Node, name)
 
-    async def _find(self, collection: str, name: str) -> Manifest | None:
-        """Return the object that has this name, which need not be a valid one, or None."""
-        try:
-            return await self._api.get(f"{collection}/{path_segment(name)}")
-        except NotFound:
-            return None
+    async def leases(self) -> list[Lease]:
+        return await self._kube.list_all(Lease, _KUBELET_LEASES)
 
-    async def leases(self) -> list[Manifest]:
-        return await self._api.items(_LEASES)
-
-    async def persistent_volumes(self) -> list[Manifest]:
-        # With the resourceVersion 0, the API server would ignore the page size.
-        return await self._api.items("/api/v1/persistentvolumes")
+    async def persistent_volumes(self) -> list[PersistentVolume]:
+        return await self._kube.list_all(PersistentVolume, strict=True)
 
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
         """Return the pods on a node that use Curve volumes.
 
         `cluster` is the ID of the storage cluster. With `only_used`, PVCs that no container mounts do not count.
         """
-        found = await self._api.items("/api/v1/pods", fieldSelector=f"spec.nodeName={node}")
-        by_namespace: dict[str, list[Manifest]] = {}
-        for pod in found:
-            if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed"):
-                by_namespace.setdefault(pod["metadata"]["namespace"], []).append(pod)
+        by_namespace: dict[str, list[kubernetes.Pod]] = {}
+        # The list is strict, because a volume that no pod seems to use is taken away from the node.
+        async for pod in self._kube.list(kubernetes.Pod, fields=f"spec.nodeName={node}", strict=True):
+            if pod.claim_names and not pod.has_ended:
+                by_namespace.setdefault(pod.namespace, []).append(pod)
 
-        async def read(namespace: str, pods: list[Manifest]) -> list[Pod | None]:
-            claims = [pod_policy.claims(pod, only_used=only_used) for pod in pods]
+        async def summarize(namespace: str, pods: list[kubernetes.Pod]) -> list[Pod | None]:
+            claims = [pod.used_claim_names if only_used else pod.claim_names for pod in pods]
             volumes = await self._volumes_of_claims(namespace, {name for names in claims for name in names})
             return [
                 pod_policy.summarize_pod(pod, map(volumes.get, names), self._drivers, cluster)
                 for pod, names in zip(pods, claims, strict=True)
             ]
 
-        summaries = await asyncio.gather(*(read(*each) for each in by_namespace.items()))
+        summaries = await asyncio.gather(*(summarize(namespace, pods) for namespace, pods in by_namespace.items()))
         return [pod for some in summaries for pod in some if pod is not None]
 
-    async def _volumes_of_claims(self, namespace: str, names: Collection[str]) -> dict[str, Manifest]:
+    async def _volumes_of_claims(self, namespace: str, names: Collection[str]) -> dict[str, PersistentVolume]:
         """Return the PersistentVolumes of the named PVCs, by the PVC's name. Missing and unbound PVCs are left out.
 
         A tenant chooses these names and the `volumeName` of its PVCs, and Kubernetes validates neither.
         """
-        collection = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
-        claims: list[Manifest | None]
+        claims: list[PersistentVolumeClaim | None]
         if len(names) > _MAX_SINGLE_CLAIMS:
-            listed = await self._api.items(collection)
-            claims = [each for each in listed if each["metadata"]["name"] in names and not _is_pending(each)]
+            listed = self._kube.list(PersistentVolumeClaim, namespace, strict=True)
+            claims = [each async for each in listed if each.name in names and each.status.phase != "Pending"]
         else:
-            claims = await asyncio.gather(*(self._find(collection, name) for name in names))
-        wanted = {each["metadata"]["name"]: each["spec"].get("volumeName", "") for each in claims if each is not None}
-        volumes = await asyncio.gather(*(self._find("/api/v1/persistentvolumes", name) for name in wanted.values()))
+            claims = await asyncio.gather(*(self._kube.get(PersistentVolumeClaim, name, namespace) for name in names))
+        wanted = {each.name: each.spec.volume_name for each in claims if each is not None}
+        volumes = await asyncio.gather(*(self._kube.get(PersistentVolume, name) for name in wanted.values()))
         return {
             name: volume
             for name, volume in zip(wanted, volumes, strict=True)
@@ -141,7 +124,7 @@ class KubeObjects:
             why = {"reason": reason, "message": message, "lastTransitionTime": self._now()}
             await self._set_status(pod, {"conditions": [{"type": "DisruptionTarget", "status": "True", **why}]})
         try:
-            await self._api.delete(_path(pod), pod.uid, force=force)
+            await self._kube.delete(kubernetes.Pod, pod.name, pod.namespace, uid=pod.uid, force=force)
         except CurveError as error:
             log.warning(
                 "failed to delete a pod; retrying later", namespace=pod.namespace, name=pod.name, reason=str(error)
@@ -158,9 +141,15 @@ class KubeObjects:
         This never raises, because the node's volumes must not wait for it. A failure is therefore not retried by a
         later check.
         """
+        changes = {"metadata": {"uid": pod.uid}, "status": status}
         for _ in range(_STATUS_TRIES):
             try:
-                return await self._api.patch_status(_path(pod), pod.uid, status)
+                # These errors mean that the pod is gone, or that another one has its name.
+                with suppress(NotFound, Aborted):
+                    await self._kube.patch(
+                        kubernetes.Pod, pod.name, pod.namespace, changes, subresource="status", strategic=True
+                    )
+                return
             except CurveError as error:
                 log.warning(
                     "failed to set the status of a pod that is being deleted",
@@ -176,19 +165,18 @@ class KubeObjects:
         """Return the name that Kubernetes gives to the VolumeAttachment of a volume on a node."""
         return "csi-" + hashlib.sha256(f"{handle}{self._drivers.get('block')}{node}".encode()).hexdigest()
 
-    async def attachment(self, handle: str, node: str) -> Manifest | None:
-        return await self._api.get(f"{_ATTACHMENTS}/{self.attachment_name(handle, node)}")
+    async def attachment(self, handle: str, node: str) -> VolumeAttachment | None:
+        return await self._kube.get(VolumeAttachment, self.attachment_name(handle, node))
 
     async def attachment_names(self) -> set[str]:
-        return {each["metadata"]["name"] for each in await self._api.items(_ATTACHMENTS, only_metadata=True)}
+        return {each.name async for each in self._kube.list(VolumeAttachment, only_metadata=True)}
 
     async def handles(self) -> set[str]:
         """Return the volume handles of all PersistentVolumes of the block driver."""
-        sources = (each["spec"].get("csi") or {} for each in await self.persistent_volumes())
-        return {each["volumeHandle"] for each in sources if each.get("driver") == self._drivers.get("block")}
+        return {each.handle for each in await self.persistent_volumes() if each.driver == self._drivers.get("block")}
 
-    async def delete_attachment(self, attachment: Manifest) -> None:
-        await self._api.delete(f"{_ATTACHMENTS}/{attachment['metadata']['name']}", attachment["metadata"]["uid"])
+    async def delete_attachment(self, attachment: VolumeAttachment) -> None:
+        await self._kube.delete(VolumeAttachment, attachment.name, uid=attachment.uid)
 
     async def mark_not_in_use(self, name: str, handles: Collection[str]) -> None:
         """Remove volumes from a node's status.volumesInUse on behalf of its kubelet.
@@ -196,11 +184,12 @@ class KubeObjects:
         Otherwise Kubernetes waits six minutes before it detaches them.
         """
         ours = {f"kubernetes.io/csi/{self._drivers.get('block')}^{handle}" for handle in handles}
-        node = await self.node(name) or {}
-        used = node.get("status", {}).get("volumesInUse") or []
-        if ours.intersection(used):
-            rest = [each for each in used if each not in ours]
-            await self._api.patch(f"{_NODES}/{name}/status", node, {"status": {"volumesInUse": rest}})
+        node = await self.node(name)
+        if node is not None and ours.intersection(node.status.volumes_in_use):
+            changes = {"status": {"volumesInUse": [each for each in node.status.volumes_in_use if each not in ours]}}
+            await self._kube.patch(
+                Node, name, "", changes, version=node.metadata.resource_version, subresource="status"
+            )
 
     async def taint_node(self, name: str, lease: str) -> None:
         """Taint a fenced node, so that no replacement pod is scheduled there while Kubernetes still considers it ready.
@@ -208,38 +197,47 @@ class KubeObjects:
         The taint's value is `lease`, the last version of the node's Lease, from which any replica can tell that the
         kubelet has returned.
         """
-        node = await self.node(name)
-        if (
-            node is not None
-            and not _has_kubernetes_taint(node)
-            and all(each["key"] != self._taint_key for each in _taints(node))
-        ):
-            taints = [*_taints(node), {"key": self._taint_key, "value": lease, "effect": "NoSchedule"}]
-            changes = {"metadata": {"labels": {self._taint_key: "true"}}, "spec": {"taints": taints}}
-            await self._api.patch(f"{_NODES}/{name}", node, changes)
+        stored = await self._kube.get_manifest(Node, name)
+        if stored is None:
+            return
+        node = from_manifest(Node, stored)
+        if not _has_kubernetes_taint(node) and all(each.key != self._taint_key for each in node.spec.taints):
+            await self._set_taint(stored, {"key": self._taint_key, "value": lease, "effect": "NoSchedule"})
 
     async def lift_taints(self) -> None:
         """Remove the driver's taint from fenced nodes whose kubelet is back, or that Kubernetes has tainted too."""
-        if not (marked := await self._api.items(_NODES, labelSelector=self._taint_key)):
+        marked = [each async for each in self._kube.list_manifests(Node, labels=self._taint_key)]
+        if not marked:
             return
-        leases = {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in await self.leases()}
-        for node in marked:
-            name = node["metadata"]["name"]
-            lease = next((each.get("value", "") for each in _taints(node) if each["key"] == self._taint_key), None)
-            if _has_kubernetes_taint(node) or lease != leases.get(name, ""):
-                taints = [each for each in _taints(node) if each["key"] != self._taint_key]
-                changes = {"metadata": {"labels": {self._taint_key: None}}, "spec": {"taints": taints}}
-                await self._api.patch(f"{_NODES}/{name}", node, changes)
+        leases = {each.name: each.metadata.resource_version for each in await self.leases()}
+        for stored in marked:
+            node = from_manifest(Node, stored)
+            lease = next((each.value for each in node.spec.taints if each.key == self._taint_key), None)
+            if _has_kubernetes_taint(node) or lease != leases.get(node.name, ""):
+                await self._set_taint(stored, None)
 
-    async def record_event(self, about: Pod | Manifest | str, reason: str, message: str, kind: str = "Warning") -> None:
+    async def _set_taint(self, node: Manifest, taint: Manifest | None) -> None:
+        """Add or remove the driver's taint, and the label by which tainted nodes are listed.
+
+        A patch replaces all taints, so the node is plain JSON, from which the others are copied with all their fields.
+        """
+        others = [each for each in node["spec"].get("taints") or [] if each["key"] != self._taint_key]
+        changes = {
+            "metadata": {"labels": {self._taint_key: "true" if taint else None}},
+            "spec": {"taints": [*others, taint] if taint else others},
+        }
+        await self._kube.patch(Node, node["metadata"]["name"], "", changes, version=node["metadata"]["resourceVersion"])
+
+    async def record_event(
+        self, about: Pod | ObjectReference | str, reason: str, message: str, kind: str = "Warning"
+    ) -> None:
         """Record an event for a pod, the PVC in a `claimRef`, or the node with this name. This never raises."""
-        if isinstance(about, Pod):
-            subject = {"kind": "Pod", "namespace": about.namespace, "name": about.name, "uid": about.uid}
-        elif not isinstance(about, str):
-            subject = {"kind": "PersistentVolumeClaim"} | {key: about[key] for key in ("namespace", "name", "uid")}
-        else:
+        if isinstance(about, str):
             # Kubelets also use the node's name as its UID in events.
             subject = {"kind": "Node", "name": about, "uid": about}
+        else:
+            subject_kind = "Pod" if isinstance(about, Pod) else "PersistentVolumeClaim"
+            subject = {"kind": subject_kind, "namespace": about.namespace, "name": about.name, "uid": about.uid}
         period = int(self._clock.wall() // _EVENT_DEDUP_SECONDS)
         digest = hashlib.sha256(f"{subject['uid']} {reason} {message} {period}".encode()).hexdigest()[:16]
         if self._recorded_events[0] != period:
@@ -250,7 +248,7 @@ class KubeObjects:
         write(message, reason=reason, kind=subject["kind"], name=subject["name"])
         now = self._now()
         event = {
-            "metadata": {"name": f"curve.{digest}"},
+            "metadata": {"name": f"curve.{digest}", "namespace": subject.get("namespace", "default")},
             "involvedObject": {"apiVersion": "v1", **subject},
             "type": kind,
             "reason": reason,
@@ -263,7 +261,7 @@ class KubeObjects:
         try:
             # A conflict means that another controller replica has already created the event.
             with suppress(AlreadyExists):
-                await self._api.create(f"/api/v1/namespaces/{subject.get('namespace', 'default')}/events", event)
+                await self._kube.create(Event, event)
             self._recorded_events[1].add(digest)
         except CurveError as error:
             log.warning("failed to record a Kubernetes event", reason=str(error))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.core import Lease
 
 MAX_OBSERVATION_GAP = 10.0
 """The maximum seconds between two readings of the kubelets' Leases.
@@ -36,12 +36,6 @@ class _LeaseObservation:
     timeout: float
 
 
-def is_ready(node: Manifest | None) -> bool:
-    """Return whether the Node exists and has the condition Ready."""
-    conditions = (node or {}).get("status", {}).get("conditions") or []
-    return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
-
-
 class KubeletMonitor:
     """Tracks the Lease renewals of all kubelets.
 
@@ -54,19 +48,18 @@ class KubeletMonitor:
         self._seen: dict[str, _LeaseObservation] = {}
         self._now = self._last_mass_outage = float("-inf")
 
-    def observe(self, leases: Iterable[Manifest], now: float) -> None:
+    def observe(self, leases: Iterable[Lease], now: float) -> None:
         """Record the current state of all Leases in the namespace kube-node-lease."""
         before = self._seen if now - self._now <= MAX_OBSERVATION_GAP else {}
         self._seen = {}
         self._now = now
         for lease in leases:
-            name = lease["metadata"]["name"]
-            version = lease["metadata"]["resourceVersion"]
-            known = before.get(name)
+            version = lease.metadata.resource_version
+            known = before.get(lease.name)
             if known is None or known.version != version:
-                duration = lease.get("spec", {}).get("leaseDurationSeconds") or _DEFAULT_LEASE_SECONDS
+                duration = lease.spec.lease_duration_seconds or _DEFAULT_LEASE_SECONDS
                 known = _LeaseObservation(version, now, known is not None, duration / 2)
-            self._seen[name] = known
+            self._seen[lease.name] = known
         if self._too_many(sum(map(self.has_stopped, self._seen))):
             self._last_mass_outage = now
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from itertools import compress
 from pathlib import Path
 
-from curve_csi.recovery import kubelet_leases, pod_policy
+from curve_csi.recovery import pod_policy
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.kubelet_leases import KubeletMonitor
 from curve_csi.recovery.node_inventory import NodeInventory
@@ -132,7 +132,7 @@ class LostNodeRecovery:
         objects = self._objects
         name = held.name
         node = await objects.node(name)
-        if kubelet_leases.is_ready(node) and not self._kubelets.has_stopped(name):
+        if node is not None and node.is_ready and not self._kubelets.has_stopped(name):
             return False
         if not self._kubelets.is_trustworthy:
             if self._kubelets.is_mass_outage and node is not None:

@@ -8,16 +8,13 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects import pods as kubernetes
+from curve_kube.objects.meta import find_condition
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.errors import CurveError
 from curve_storage.model.pool_names import is_local_pool
 
 UNREACHABLE = "node.kubernetes.io/unreachable"
-_NODE_LOCAL_VOLUME_TYPES = frozenset(
-    {"name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image", "gitRepo", "csi"}
-)
-"""Volume types that a replacement pod on another node does not share with the old pod. `csi` is an inline volume."""
-_CLAIMS = frozenset({"persistentVolumeClaim", "ephemeral"})
 
 
 @dataclass(frozen=True)
@@ -65,87 +62,58 @@ class Plan:
     left: tuple[tuple[Pod, str], ...]
 
 
-def claims(pod: Manifest, *, only_used: bool = False) -> list[str]:
-    """Return the names of a pod's PVCs.
-
-    With `only_used`, PVCs that no container uses are omitted. Kubernetes attaches those too, but the kubelet never
-    mounts them.
-    """
-    used = {
-        use["name"]
-        for kind in ("initContainers", "containers")
-        for container in pod["spec"].get(kind) or []
-        for use in [*(container.get("volumeMounts") or []), *(container.get("volumeDevices") or [])]
-    }
-    return [
-        each["persistentVolumeClaim"]["claimName"]
-        if "persistentVolumeClaim" in each
-        else f"{pod['metadata']['name']}-{each['name']}"
-        for each in pod["spec"].get("volumes") or []
-        if _CLAIMS & each.keys() and (each["name"] in used or not only_used)
-    ]
-
-
 def summarize_pod(
-    pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str, str], cluster: str
+    pod: kubernetes.Pod, volumes: Iterable[PersistentVolume | None], drivers: Mapping[str, str], cluster: str
 ) -> Pod | None:
-    """Summarize a pod manifest, or return None if the pod has terminated or uses no Curve volume.
+    """Summarize a pod, or return None if it has terminated or uses no Curve volume.
 
     Args:
-        pod: The manifest of the pod.
+        pod: The pod as Kubernetes has it.
         volumes: The PersistentVolume of each of its PVCs, or None for an unbound PVC.
         drivers: The name of each driver, by kind.
         cluster: The ID of the storage cluster.
     """
-    metadata = pod["metadata"]
-    status = pod.get("status", {})
-    numbers = set()
-    names = set()
-    pools = set()
-    foreign = [
-        each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _NODE_LOCAL_VOLUME_TYPES - _CLAIMS
-    ]
+    block_volumes: set[int] = set()
+    filesystems: set[str] = set()
+    pools: set[str] = set()
+    foreign = [each.name for each in pod.spec.volumes if not (each.has_claim or each.is_node_local)]
     # A replacement pod gets new ephemeral volumes, so a local one does not tie it to the node.
-    ephemeral = {
-        f"{metadata['name']}-{each['name']}" for each in pod["spec"].get("volumes") or [] if "ephemeral" in each
-    }
+    ephemeral = {pod.claim_name_of(each) for each in pod.spec.volumes if each.ephemeral is not None}
     for volume in volumes:
-        spec = (volume or {}).get("spec", {})
-        source = spec.get("csi", {"driver": ""})
+        if volume is None:
+            foreign.append("of an unbound PVC")
+            continue
+        # A manually created PersistentVolume may have a malformed handle.
         with suppress(CurveError):
-            if source["driver"] == drivers.get("block"):
-                if (block := block_id.parse(source["volumeHandle"])).cluster == cluster:
-                    numbers.add(block.number)
-                    if spec.get("claimRef", {}).get("name") not in ephemeral:
-                        pools.add(block.pool)
-                    continue
-            elif source["driver"] == drivers.get("fs"):
-                names.add(fs_id.parse(source["volumeHandle"]).filesystem)
+            if volume.driver == drivers.get("block") and (block := block_id.parse(volume.handle)).cluster == cluster:
+                block_volumes.add(block.number)
+                if volume.spec.claim_ref is None or volume.spec.claim_ref.name not in ephemeral:
+                    pools.add(block.pool)
                 continue
-        foreign.append(volume["metadata"]["name"] if volume else "of an unbound PVC")
-    if not (numbers or names) or status.get("phase") in ("Succeeded", "Failed"):
+            if volume.driver == drivers.get("fs"):
+                filesystems.add(fs_id.parse(volume.handle).filesystem)
+                continue
+        foreign.append(volume.name)
+    if not (block_volumes or filesystems) or pod.has_ended:
         return None
-    owner = next((each["kind"] for each in metadata.get("ownerReferences") or [] if each.get("controller")), "")
-    terminating = "deletionTimestamp" in metadata
+    owner = pod.metadata.controller.kind if pod.metadata.controller else ""
     # The kubelet creates the sandbox only after all volumes are mounted.
-    sandbox = [each["status"] for each in status.get("conditions") or [] if each["type"] == "PodReadyToStartContainers"]
+    sandbox = find_condition(pod.status.conditions, "PodReadyToStartContainers")
     return Pod(
-        metadata["namespace"],
-        metadata["name"],
-        metadata["uid"],
-        frozenset(numbers),
-        frozenset(names),
+        pod.namespace,
+        pod.name,
+        pod.uid,
+        frozenset(block_volumes),
+        frozenset(filesystems),
         has_owner=bool(owner),
-        mounted=sandbox == ["True"] if sandbox else status.get("phase") == "Running",
-        terminating=terminating,
-        stay_reason=_find_stay_reason(pod, owner, terminating, foreign, pools),
+        mounted=sandbox.status == "True" if sandbox else pod.status.phase == "Running",
+        terminating=pod.is_deleting,
+        stay_reason=_find_stay_reason(pod, owner, foreign, pools),
         job=owner == "Job",
     )
 
 
-def _find_stay_reason(
-    pod: Manifest, owner: str, terminating: bool, foreign: Sequence[str], pools: Iterable[str]
-) -> str:
+def _find_stay_reason(pod: kubernetes.Pod, owner: str, foreign: Sequence[str], pools: Iterable[str]) -> str:
     if local_pool := min(filter(is_local_pool, pools), default=""):
         return (
             "the only copy of its local volume is on that node, so the pod waits for it. If the node will not return, "
@@ -155,17 +123,15 @@ def _find_stay_reason(
         return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"
     if owner in ("DaemonSet", "Node"):
         return "the pod belongs to this node (DaemonSet or static pod)"
-    if terminating:
+    if pod.is_deleting:
         return ""
     if not owner:
         return "the pod has no owner that would recreate it; delete it to release its volumes"
     matching = [
-        each
-        for each in pod["spec"].get("tolerations") or []
-        if each.get("effect", "") in ("", "NoExecute") and each.get("key", "") in ("", UNREACHABLE)
+        each for each in pod.spec.tolerations if each.effect in ("", "NoExecute") and each.key in ("", UNREACHABLE)
     ]
     # Kubernetes also uses the first matching toleration.
-    if matching and matching[0].get("tolerationSeconds") is None:
+    if matching and matching[0].toleration_seconds is None:
         return f"the pod tolerates {UNREACHABLE} indefinitely; delete it to release its volumes"
     return ""
 

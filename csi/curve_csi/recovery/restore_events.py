@@ -7,7 +7,7 @@ from contextlib import suppress
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT
 from curve_csi.recovery.kube_objects import KubeObjects
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.meta import ObjectReference
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import NotFound
 from curve_storage.proto import mds_pb2 as mds
@@ -54,16 +54,15 @@ class RestoreEvents:
                     await record(claims[volume], "CurveRestored", "The restore from the backup has finished", "Normal")
             del self._percents[volume]
 
-    async def _list_claims(self) -> dict[int, Manifest]:
+    async def _list_claims(self) -> dict[int, ObjectReference]:
         """Return the `claimRef` of each bound PersistentVolume of this cluster, by the ID of its volume."""
         cluster_id = (await self._cluster.mds.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)).cluster_id
         claims = {}
-        for each in await self._objects.persistent_volumes():
-            source = each["spec"].get("csi", {})
-            claim = each["spec"].get("claimRef", {})
-            if source.get("driver") == self._driver and "uid" in claim and each["status"].get("phase") == "Bound":
+        for volume in await self._objects.persistent_volumes():
+            claim = volume.spec.claim_ref
+            if volume.driver == self._driver and claim and claim.uid and volume.status.phase == "Bound":
                 # A manually created PersistentVolume may have a malformed handle.
                 with suppress(NotFound):
-                    if (handle := volume_id.parse(source["volumeHandle"])).cluster == cluster_id:
+                    if (handle := volume_id.parse(volume.handle)).cluster == cluster_id:
                         claims[handle.number] = claim
         return claims

@@ -9,13 +9,14 @@ import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from curve_csi.block import volume_id
 from curve_csi.snapshots.claims import labels_of
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.custom import CurveReplication, ReplicationSpec
+from curve_kube.objects.meta import BIND_COMPLETED, LabelSelector
+from curve_kube.objects.storage import CsiSource, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kube.replication import AWAITS_DATA, ClaimState, ClaimStatus, SharedSource, SiteStatus
 from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.model.pool_names import is_local_pool
@@ -41,7 +42,7 @@ class Replica:
     manifest: str = ""
     pool: str = ""
     encrypted: bool = False
-    persistent_volume: Manifest | None = None
+    persistent_volume: PersistentVolume | None = None
     had_claim: bool = False
     """Whether the volume, whose PVC is missing or unbound, has belonged to a PVC at this site."""
 
@@ -63,68 +64,59 @@ class Observed:
 
     cluster: str
     drivers: Mapping[str, str]
-    claims: Mapping[str, Manifest] = field(default_factory=dict)
-    sources: Mapping[str, Manifest] = field(default_factory=dict)
+    claims: Mapping[str, PersistentVolumeClaim] = field(default_factory=dict)
+    sources: Mapping[str, CsiSource] = field(default_factory=dict)
     replicas: Mapping[str, Replica] = field(default_factory=dict)
     shared: Mapping[str, ClaimStatus] = field(default_factory=dict)
-    classes: Mapping[str, Manifest] = field(default_factory=dict)
+    classes: Mapping[str, StorageClass] = field(default_factory=dict)
     local_pools: Collection[str] = ()
     retained: Mapping[str, str] = field(default_factory=dict)
 
     def find_directory(self, name: str) -> str:
         """Return FILESYSTEM/DIRECTORY of a PVC that is bound to a shared volume that can be backed up, or else ""."""
         source = self.sources.get(name)
-        path = source["volumeHandle"].partition("/")[2] if source and source["driver"] == self.drivers.get("fs") else ""
+        path = source.volume_handle.partition("/")[2] if source and source.driver == self.drivers.get("fs") else ""
         return path if path.count("/") == 1 else ""
 
     def find_block_volume(self, name: str) -> str:
         """Return the CSI ID of the block volume of this cluster to which a PVC is bound, or else ""."""
-        handle: str = self.sources.get(name, {}).get("volumeHandle", "")
+        handle = self.sources.get(name, CsiSource()).volume_handle
         return handle if handle.startswith(f"1.{self.cluster}.") else ""
 
 
-def status_of(resource: Manifest) -> SiteStatus:
-    return SiteStatus.model_validate(resource.get("status") or {})
+def status_of(resource: CurveReplication) -> SiteStatus:
+    return SiteStatus.model_validate(resource.status)
 
 
 def is_claim_name(text: str) -> bool:
     return bool(re.fullmatch("[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", text))
 
 
-def is_selected(spec: Mapping[str, Any], claim: Manifest) -> bool:
+def is_selected(spec: ReplicationSpec, claim: PersistentVolumeClaim) -> bool:
     """Return whether the spec of a CurveReplication selects a PVC. It never selects a pod's ephemeral volume."""
-    metadata = claim["metadata"]
-    selector = spec["claims"].get("selector") or {}
-    labels = metadata.get("labels") or {}
-
-    def holds(term: Mapping[str, Any]) -> bool:
-        is_present = term["key"] in labels and (not term.get("values") or labels[term["key"]] in term["values"])
-        return is_present == (term["operator"] in ("In", "Exists"))
-
-    is_ephemeral = any(each["kind"] == "Pod" and each.get("controller") for each in metadata.get("ownerReferences", ()))
-    return bool(
-        metadata["namespace"] == spec["claims"]["namespace"]
-        and not is_ephemeral
-        and selector.get("matchLabels", {}).items() <= labels.items()
-        and all(map(holds, selector.get("matchExpressions", ())))
-    )
+    owner = claim.metadata.controller
+    is_ephemeral = owner is not None and owner.kind == "Pod"
+    is_in_namespace = claim.namespace == spec.claims.namespace
+    return is_in_namespace and not is_ephemeral and spec.claims.selector.matches(claim.metadata.labels)
 
 
-def is_exempt(claim: Manifest) -> bool:
+def is_exempt(claim: PersistentVolumeClaim) -> bool:
     """Return whether a user has annotated a PVC to say that it does not need replicated data."""
-    return bool(claim["metadata"].get("annotations", {}).get(AWAITS_DATA) == "false")
+    return claim.metadata.annotations.get(AWAITS_DATA) == "false"
 
 
-def _has_waited(claim: Manifest) -> bool:
-    return bool(claim["metadata"].get("annotations", {}).get(AWAITS_DATA) == claim["metadata"]["uid"])
+def _has_waited(claim: PersistentVolumeClaim) -> bool:
+    return claim.metadata.annotations.get(AWAITS_DATA) == claim.uid
 
 
-def bound_volume(claim: Manifest | None) -> str:
+def bound_volume(claim: PersistentVolumeClaim | None) -> str:
     """Return the name of the PersistentVolume to which a PVC is or was bound, or ""."""
-    return str(claim["spec"]["volumeName"]) if claim and claim["status"].get("phase") in ("Bound", "Lost") else ""
+    return claim.spec.volume_name if claim and claim.status.phase in ("Bound", "Lost") else ""
 
 
-def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[ClaimStatus, bool] | None:
+def choose_source(
+    resources: Sequence[CurveReplication], claim: PersistentVolumeClaim
+) -> tuple[ClaimStatus, bool] | None:
     """Choose the replicated volume or backup for a new PVC, or return None if it gets an ordinary volume.
 
     The second value of the result says whether the PVC belongs to a drill (a test of a failover).
@@ -132,14 +124,14 @@ def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[Claim
     Raises:
         FailedPrecondition: The PVC must wait.
     """
-    namespace = claim["metadata"]["namespace"]
-    name = claim["metadata"]["name"]
+    namespace = claim.namespace
+    name = claim.name
     for resource in resources:
-        spec = resource["spec"]
+        spec = resource.settings
         status = status_of(resource)
-        replication = resource["metadata"]["name"]
+        replication = resource.name
         drill = next((each for each in status.drills if each.namespace == namespace), None)
-        if drill is None and spec["claims"]["namespace"] != namespace:
+        if drill is None and spec.claims.namespace != namespace:
             continue
         entry = next((each for each in (drill.claims if drill else status.claims) if each.name == name), None)
         # Git or Velero may have copied the exemption from the primary, so it cannot discard a standby's data.
@@ -147,7 +139,7 @@ def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[Claim
             continue
         if not drill and not status.is_serving and (entry or is_selected(spec, claim)):
             # The service may have data for a new resource, and a demotion may still be refused.
-            if (status.role or spec["initialRole"]) == "Primary" and status.phase != "Superseded":
+            if (status.role or spec.initial_role) == "Primary" and status.phase != "Superseded":
                 raise RoleUndecided(
                     f"the PVC waits until it is certain that this site is the primary of {replication}",
                     todo="See `kubectl curve replication status`",
@@ -158,7 +150,7 @@ def choose_source(resources: Sequence[Manifest], claim: Manifest) -> tuple[Claim
             )
         if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
             return entry, drill is not None
-        if entry and entry.state == "Missing" and not claim["spec"].get("dataSource"):
+        if entry and entry.state == "Missing" and not claim.spec.data_source:
             raise FailedPrecondition(
                 f"{replication} has no data for the PVC",
                 todo=f"See `kubectl curve replication status`. For an empty volume, {_OPT_OUT}",
@@ -181,13 +173,13 @@ def list_ordinary_claims(status: SiteStatus, observed: Observed) -> list[str]:
     """
     members = {each.name for each in status.claims}
     return sorted(
-        claim["metadata"]["uid"]
+        claim.uid
         for name, claim in observed.claims.items()
         if not bound_volume(claim) and (name not in members or (status.is_serving and is_exempt(claim)))
     )
 
 
-def find_standby_of(resources: Sequence[Manifest], csi_id: str) -> str:
+def find_standby_of(resources: Sequence[CurveReplication], csi_id: str) -> str:
     """Return the name of the replication for which this site keeps a block volume as a standby copy, or "".
 
     Such a volume must not be deleted or expanded.
@@ -195,11 +187,11 @@ def find_standby_of(resources: Sequence[Manifest], csi_id: str) -> str:
     for resource in resources:
         status = status_of(resource)
         if not status.is_serving and any(each.volume == csi_id for each in status.claims if each.volume):
-            return str(resource["metadata"]["name"])
+            return resource.name
     return ""
 
 
-def list_outdated_volumes(resources: Sequence[Manifest]) -> set[str]:
+def list_outdated_volumes(resources: Sequence[CurveReplication]) -> set[str]:
     """Return the paths of the block volumes whose PVCs the other site has replaced or deleted."""
     return {
         path
@@ -242,19 +234,19 @@ def decode_shared(description: str, before: SiteStatus) -> dict[str, ClaimStatus
 def check_class(name: str, kind: str, observed: Observed, *, may_be_local: bool = False) -> str:
     """Return why a StorageClass cannot hold replicated data of the driver kind `kind`, or ""."""
     found = observed.classes.get(name)
-    if found is None or found["provisioner"] != observed.drivers.get(kind):
+    if found is None or found.provisioner != observed.drivers.get(kind):
         return f"this Curve cluster has no StorageClass {name!r} for {'shared' if kind == 'fs' else 'block'} volumes"
-    if not may_be_local and found.get("parameters", {}).get("pool") in observed.local_pools:
+    if not may_be_local and found.parameters.get("pool") in observed.local_pools:
         return f"the StorageClass {name} has local volumes, but a standby needs a class of a replicated pool"
     return ""
 
 
-def check_volume_mode(claim: Manifest, manifest: str) -> str:
+def check_volume_mode(claim: PersistentVolumeClaim, manifest: str) -> str:
     """Return an error message if a PVC's volumeMode differs from that at the primary site, or else "".
 
     With the wrong mode, a node might format a volume that holds raw data.
     """
-    mode = claim["spec"].get("volumeMode", "Filesystem")
+    mode = claim.spec.volume_mode
     return (
         f"its volumeMode is {mode}, unlike at the primary"
         if manifest and f'"volumeMode":"{mode}"' not in manifest
@@ -263,7 +255,7 @@ def check_volume_mode(claim: Manifest, manifest: str) -> str:
 
 
 def assess_claims(
-    spec: Mapping[str, Any], observed: Observed, before: SiteStatus, *, is_primary: bool
+    spec: ReplicationSpec, observed: Observed, before: SiteStatus, *, is_primary: bool
 ) -> list[ClaimStatus]:
     """Return the status of each PVC that the replication has or selects, such as Bound or Missing, sorted by name.
 
@@ -311,7 +303,7 @@ def _has_wrong_volume(entry: ClaimStatus, observed: Observed, before: SiteStatus
         # The point that completes a promotion may bring another volume.
         return before.role == "Standby" and bool(entry.volume or entry.shared) and not _is_source(entry, observed)
     # Without the admission policy, Kubernetes binds a PVC to any available PersistentVolume of its class.
-    is_restored = not entry.volume and entry.bound_to.endswith(observed.claims[entry.name]["metadata"]["uid"])
+    is_restored = not entry.volume and entry.bound_to.endswith(observed.claims[entry.name].uid)
     return not is_restored and not _is_source(entry, observed)
 
 
@@ -344,9 +336,9 @@ def _assess_unbound(
         return _with_state(entry, "Missing", f"no data has arrived for it. For an empty volume, {_OPT_OUT}")
     if replica and (volume := replica.persistent_volume):
         if not is_serving:
-            return _with_state(entry, "Releasing", f"its PersistentVolume {volume['metadata']['name']} still exists")
+            return _with_state(entry, "Releasing", f"its PersistentVolume {volume.name} still exists")
         # Otherwise the provisioner has just created the PersistentVolume, and the PVC is about to be bound.
-        if volume["status"].get("phase") in ("Released", "Failed") or (last and last.state == "Bound"):
+        if volume.status.phase in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
     if _is_own(entry, observed.cluster) and is_serving and before.role and (last is None or last.state == "Bound"):
         return None
@@ -357,19 +349,21 @@ def _assess_unbound(
     return entry
 
 
-def _check_pending(claim: Manifest, entry: ClaimStatus, replica: Replica | None, observed: Observed) -> str:
-    name = claim["spec"].get("storageClassName", "")
+def _check_pending(
+    claim: PersistentVolumeClaim, entry: ClaimStatus, replica: Replica | None, observed: Observed
+) -> str:
+    name = claim.spec.storage_class_name or ""
     is_local = replica is not None and is_local_pool(replica.pool)
     if problem := check_class(name, "block" if replica else "fs", observed, may_be_local=is_local):
         return problem
-    if replica and not replica.encrypted and observed.classes[name].get("parameters", {}).get("encrypted") == "true":
+    if replica and not replica.encrypted and observed.classes[name].parameters.get("encrypted") == "true":
         return f"the StorageClass {name} requires encryption, but the primary's volume is not encrypted"
-    is_binding = "pv.kubernetes.io/bind-completed" in claim["metadata"].get("annotations", {})
-    if not is_binding and (claim["spec"].get("volumeName") or claim["spec"].get("selector")):
+    is_binding = BIND_COMPLETED in claim.metadata.annotations
+    if not is_binding and (claim.spec.volume_name or claim.spec.selector not in (None, LabelSelector())):
         return "it asks for an existing PersistentVolume"
     # The provisioner leaves such a PVC to its populator, and never asks the driver.
-    if (source := claim["spec"].get("dataSourceRef")) and source["kind"] not in _PROVISIONED_SOURCES:
-        return f"a volume populator would fill it from a {source['kind']}"
+    if (source := claim.spec.data_source_ref) and source.kind not in _PROVISIONED_SOURCES:
+        return f"a volume populator would fill it from a {source.kind}"
     return check_volume_mode(claim, entry.manifest)
 
 
@@ -377,7 +371,7 @@ def _compare_with_source(entry: ClaimStatus, observed: Observed) -> ClaimStatus 
     """Return the state of a bound PVC, which depends on whether it has the replicated data, or None to ignore it."""
     claim = observed.claims[entry.name]
     if _is_source(entry, observed):
-        if "deletionTimestamp" in claim["metadata"]:
+        if claim.is_deleting:
             return _with_state(entry, "Releasing", "it is being deleted. Delete the pods that use it")
         note = "" if entry.volume else "what is written to it is not replicated. Repeat the demotion to delete it"
         return _with_state(entry, "Bound", note)
@@ -393,7 +387,7 @@ def _compare_with_source(entry: ClaimStatus, observed: Observed) -> ClaimStatus 
 def _assess_bound_at_primary(entry: ClaimStatus, observed: Observed, last: ClaimStatus | None) -> ClaimStatus | None:
     claim = observed.claims[entry.name]
     portable = json.loads(labels_of(claim)[MANIFEST_LABEL])
-    portable["size"] = claim["spec"]["resources"]["requests"]["storage"]
+    portable["size"] = claim.spec.resources.requests.storage
     manifest = json.dumps(portable, separators=(",", ":"))
     bound = ClaimStatus(name=entry.name, state="Bound", bound_to=entry.bound_to, manifest=manifest)
     if volume := observed.find_block_volume(entry.name):

@@ -12,9 +12,12 @@ from curve_csi.replication import claims, resources
 from curve_csi.replication.drills import Drills
 from curve_csi.replication.reconcile import Reconciler
 from curve_kube.client import KubeClient
-from curve_kube.direct import DirectConnection
 from curve_kube.leader_election import LeaderElector
-from curve_kube.rest import Manifest, RestClient
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.meta import is_true
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import idle, repeat
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import mds_pb2 as mds
@@ -49,8 +52,8 @@ class ReplicationController:
     `drivers` maps each driver kind ("block" or "fs") to the driver's name.
     """
 
-    def __init__(self, api: RestClient, cluster: Cluster, namespace: str, drivers: Mapping[str, str]) -> None:
-        self._api = api
+    def __init__(self, kube: KubeClient, cluster: Cluster, namespace: str, drivers: Mapping[str, str]) -> None:
+        self._kube = kube
         self._backend = BlockBackend(cluster.mds, drivers["block"], cluster.config.tls)
         self._clock = cluster.clock
         self._namespace = namespace
@@ -64,14 +67,12 @@ class ReplicationController:
     async def run(self) -> None:
         """Take part in the leader election, and reconcile CurveReplications while elected, until cancelled."""
         identity = f"{os.uname().nodename}-{os.getpid()}"
-        elector = LeaderElector(
-            KubeClient(DirectConnection(self._api._access, short_lived=True)),
-            self._clock,
-            name=LEASE,
-            namespace=self._namespace,
-            identity=identity,
-        )
-        while True:
+        elector = LeaderElector(self._kube, self._clock, name=LEASE, namespace=self._namespace, identity=identity)
+        await repeat("replication terms", lambda: self._serve_one_term(elector), interval=0, log=log)
+
+    async def _serve_one_term(self, elector: LeaderElector) -> None:
+        # The election and the reconciliation are loops of their own, which report their hangs.
+        with idle():
             await elector.acquire()
             work = asyncio.create_task(self._lead())
             try:
@@ -83,17 +84,23 @@ class ReplicationController:
                 await elector.release()
 
     async def _lead(self) -> None:
-        while True:
-            is_healthy = await _attempt(self._reconcile_all())
-            pause = _POLL_SECONDS if self._is_busy else _IDLE_POLL_SECONDS
-            await asyncio.sleep(pause if is_healthy else _RECONCILE_SECONDS)
+        await repeat(
+            "replications",
+            self._reconcile_all,
+            interval=lambda: _POLL_SECONDS if self._is_busy else _IDLE_POLL_SECONDS,
+            retry=Backoff(_RECONCILE_SECONDS, _RECONCILE_SECONDS),
+            log=log,
+            failure="failed to reconcile replications; retrying",
+            restart_helps=True,
+        )
 
     async def _reconcile_all(self) -> None:
         if not self._installation:
-            self._installation = (await self._api.read(f"/api/v1/namespaces/{self._namespace}"))["metadata"]["uid"]
-        found = await self._api.items(resources.replications_path(self._namespace))
+            self._installation = (await self._kube.require(Namespace, self._namespace)).uid
+        # The list is strict, because the sweep deletes what no status mentions.
+        found = await self._kube.list_all(CurveReplication, self._namespace, strict=True)
         _export_readiness(found)
-        statuses = {each["metadata"]["uid"]: claims.status_of(each) for each in found}
+        statuses = {each.uid: claims.status_of(each) for each in found}
         running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
         now = self._clock.monotonic()
         self._is_busy = bool(running)
@@ -104,13 +111,13 @@ class ReplicationController:
         self._owners = owners
         self._workers = {
             uid: self._workers.get(uid)
-            or _Worker(Reconciler(self._api, self._backend, self._drivers, self._clock, self._installation))
+            or _Worker(Reconciler(self._kube, self._backend, self._drivers, self._clock, self._installation))
             for uid in statuses
         }
-        namespaces = {each["spec"]["claims"]["namespace"] for each in found}
+        namespaces = {each.settings.claims.namespace for each in found}
         rounds = []
         for resource, (uid, worker) in zip(found, self._workers.items(), strict=True):
-            is_edited = resource["metadata"]["generation"] != statuses[uid].observed_generation
+            is_edited = resource.metadata.generation != statuses[uid].observed_generation
             # After a request, the command waits to see the PVCs bound.
             request = statuses[uid].request
             is_watched = request is not None and 0 <= self._clock.wall() - request.started < _WATCHED_SECONDS
@@ -119,11 +126,11 @@ class ReplicationController:
                 rounds.append(_attempt(worker.reconciler.reconcile(resource, namespaces)))
         await asyncio.gather(*rounds)
 
-    async def _sweep(self, found: list[Manifest]) -> None:
+    async def _sweep(self, found: list[CurveReplication]) -> None:
         """Delete the clones of ended drills, and the replications that this driver has made for deleted resources."""
-        await Drills(self._api, self._backend, self._installation).sweep(found)
+        await Drills(self._kube, self._backend, self._installation).sweep(found)
         rpc = self._backend.backups.replications
-        names = {each["metadata"]["name"] for each in found}
+        names = {each.name for each in found}
         if not (await self._backend.client.backup_locator.Locate(mds.Empty(), timeout=MDS_TIMEOUT)).addresses:
             return
         try:
@@ -138,12 +145,10 @@ class ReplicationController:
                 )
 
 
-def _export_readiness(found: list[Manifest]) -> None:
+def _export_readiness(found: list[CurveReplication]) -> None:
     _READY.clear()
     for resource in found:
-        conditions = resource.get("status", {}).get("conditions", ())
-        is_ready = any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
-        _READY.labels(resource["metadata"]["name"]).set(is_ready)
+        _READY.labels(resource.name).set(is_true(resource.conditions, "Ready"))
 
 
 async def _attempt(work: Awaitable[None]) -> bool:

@@ -11,8 +11,11 @@ from contextlib import suppress
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.replication import claims, resources
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kube.replication import ClaimStatus, Drill
-from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition, FullCopyRequired, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import replications_pb2 as pb
@@ -29,13 +32,10 @@ class Drills:
     Every method can be repeated.
     """
 
-    def __init__(self, api: RestClient, backend: BlockBackend, installation: str) -> None:
-        self._api = api
+    def __init__(self, kube: KubeClient, backend: BlockBackend, installation: str) -> None:
+        self._kube = kube
         self._backend = backend
         self._installation = installation
-
-    async def _find_namespace(self, name: str) -> Manifest | None:
-        return await self._api.get(f"/api/v1/namespaces/{path_segment(name)}")
 
     async def start(self, namespace: str, site: pb.Replication, entries: Sequence[ClaimStatus]) -> Drill:
         """Start a drill (a test of a failover) by cloning the newest replicated snapshots for the PVCs of `namespace`.
@@ -44,14 +44,14 @@ class Drills:
             FailedPrecondition: The namespace is not usable, or the clones do not fit.
             NotFound: The snapshots have just been replaced by newer ones.
         """
-        found = await self._find_namespace(namespace)
-        if found is None or "deletionTimestamp" in found["metadata"]:
+        found = await self._kube.get(Namespace, namespace)
+        if found is None or found.is_deleting:
             raise FailedPrecondition(f"the namespace {namespace} is missing or being deleted", todo="Choose another")
         wanted = {each.name: each for each in entries if each.volume or each.shared}
-        for claim in await self._api.items(resources.claims_path(namespace), only_metadata=True):
-            if (name := claim["metadata"]["name"]) in wanted:
-                raise FailedPrecondition(f"the PVC {namespace}/{name} exists already", todo="Use a new namespace")
-        uid = found["metadata"]["uid"]
+        async for claim in self._kube.list(PersistentVolumeClaim, namespace, only_metadata=True):
+            if claim.name in wanted:
+                raise FailedPrecondition(f"the PVC {namespace}/{claim.name} exists already", todo="Use a new namespace")
+        uid = found.uid
         volumes = {each.key: each for each in site.volumes}
         copies = []
         for name, each in wanted.items():
@@ -84,29 +84,28 @@ class Drills:
 
         The PersistentVolume of a PVC that has got its copy is given the reclaim policy Delete.
         """
-        found = await self._find_namespace(drill.namespace)
-        if found is None or found["metadata"]["uid"] != drill.uid:
+        found = await self._kube.get(Namespace, drill.namespace)
+        if found is None or found.uid != drill.uid:
             return None
         return drill.model_copy(update={"claims": [await self._follow_claim(drill, each) for each in drill.claims]})
 
     async def _follow_claim(self, drill: Drill, entry: ClaimStatus) -> ClaimStatus:
         if entry.state == "Bound":
             return entry
-        claim = await self._api.get(f"{resources.claims_path(drill.namespace)}/{entry.name}")
+        claim = await self._kube.get(PersistentVolumeClaim, entry.name, drill.namespace)
         if not claim or not (name := claims.bound_volume(claim)):
             return entry
-        volume = await self._api.read(resources.volume_path(name))
+        volume = await self._kube.require(PersistentVolume, name)
         # Only a volume that this cluster has provisioned for this PVC is a copy that nobody needs afterwards.
-        handle = volume["spec"].get("csi", {}).get("volumeHandle", "")
-        is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim["metadata"]["uid"])
+        handle = volume.handle
+        is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim.uid)
         if claims.is_exempt(claim) or not (handle == entry.volume if entry.volume else is_restored):
             return entry.model_copy(update={"message": f"it is bound to {name}, which does not have the drill's data"})
-        await self._api.patch(
-            resources.volume_path(name), volume, {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
-        )
+        changes = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
+        await self._kube.patch(PersistentVolume, name, "", changes, version=volume.metadata.resource_version)
         return entry.model_copy(update={"state": "Bound", "bound_to": name, "message": ""})
 
-    async def sweep(self, replications: Sequence[Manifest]) -> None:
+    async def sweep(self, replications: Sequence[CurveReplication]) -> None:
         """Delete the clones that were made for failover drills, but that no PVC has taken and no drill still needs.
 
         Clones of other installations of the driver are left alone.

@@ -16,8 +16,10 @@ from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec import capacity, topology
 from curve_csi.spec.labels import CREATOR_LABEL, claim_labels
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.replication import ClaimStatus
-from curve_kube.rest import Manifest, RestClient, path_segment
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import quotas
@@ -31,9 +33,9 @@ class Guard:
     If it cannot read the CurveReplications, it creates no volume.
     """
 
-    def __init__(self, inner: Any, api: RestClient, namespace: str, cluster: Cluster, driver: str) -> None:
+    def __init__(self, inner: Any, kube: KubeClient, namespace: str, cluster: Cluster, driver: str) -> None:
         self._inner = inner
-        self._api = api
+        self._kube = kube
         self._namespace = namespace
         self._cluster = cluster
         self._backend = BlockBackend(cluster.mds, driver, cluster.config.tls)
@@ -42,19 +44,15 @@ class Guard:
     def __getattr__(self, method: str) -> Any:
         return getattr(self._inner, method)
 
-    async def _list_replications(self) -> list[Manifest]:
-        try:
-            return await self._api.items(resources.replications_path(self._namespace))
-        # The CRD is not installed.
-        except NotFound:
-            return []
+    async def _list_replications(self) -> list[CurveReplication]:
+        return await self._kube.list_all(CurveReplication, self._namespace, strict=True, missing_ok=True)
 
-    async def _read_claim(self, request: csi.CreateVolumeRequest) -> Manifest | None:
+    async def _read_claim(self, request: csi.CreateVolumeRequest) -> PersistentVolumeClaim | None:
         """Return the PVC of a request. The provisioner also repeats those of deleted PVCs, to delete the result."""
         namespace, name, _ = claim_of(claim_labels(request.parameters))
-        claim = await self._api.get(f"{resources.claims_path(namespace)}/{path_segment(name)}") if name else None
+        claim = await self._kube.get(PersistentVolumeClaim, name, namespace) if name else None
         # The request's name ends with the UID, which the provisioner can be told to shorten.
-        return claim if claim and request.name.rpartition("-")[2] in claim["metadata"]["uid"].replace("-", "") else None
+        return claim if claim and request.name.rpartition("-")[2] in claim.uid.replace("-", "") else None
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         response: csi.CreateVolumeResponse
@@ -63,7 +61,7 @@ class Guard:
                 source = claims.choose_source(await self._list_replications(), claim)
             except FailedPrecondition as error:
                 if not isinstance(error, claims.RoleUndecided):
-                    await resources.mark_waiting(self._api, claim)
+                    await resources.mark_waiting(self._kube, claim)
                 raise
             if source:
                 entry, is_drill = source
@@ -103,9 +101,9 @@ class BlockGuard(Guard):
             volume = await self._backend.get(entry.volume)
             if wanted.encrypted and not volume.encrypted:
                 raise _refusal("its StorageClass requires encryption, but the primary's volume is not encrypted")
-            other = await resources.find_persistent_volume(self._api, entry.volume, volume.labels)
-            if other and other["metadata"]["name"] != request.name:
-                raise _refusal(f"the volume still has the PersistentVolume {other['metadata']['name']}")
+            other = await resources.find_persistent_volume(self._kube, entry.volume, volume.labels)
+            if other and other.name != request.name:
+                raise _refusal(f"the volume still has the PersistentVolume {other.name}")
             await self._adopt(request, wanted, volume, is_drill=is_drill)
         reply = await self._inner.ControllerGetVolume(csi.ControllerGetVolumeRequest(volume_id=entry.volume), None)
         result: csi.Volume = reply.volume

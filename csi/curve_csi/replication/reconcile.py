@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
@@ -13,8 +14,13 @@ from curve_csi.replication.claims import Observed, Replica
 from curve_csi.replication.drills import Drills
 from curve_csi.snapshots.claims import labels_of
 from curve_csi.spec.labels import CREATOR_LABEL
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.custom import CurveReplication, ReplicationSpec
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import CsiSource, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kube.replication import ClaimStatus, Request, SharedSource, SiteStatus
-from curve_kube.rest import Manifest, RestClient
 from curve_storage.client.backups import to_exception
 from curve_storage.client.replications import phase_name, role_name
 from curve_storage.clock import Clock
@@ -26,6 +32,8 @@ from curve_storage.proto import replications_pb2 as pb
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.claims import NAMESPACE_UID_LABEL, PERSISTENT_VOLUME_LABEL
 from curve_storage.units import format_time
+
+K = TypeVar("K", bound=KubeObject)
 
 _BACKUP_CHECK_SECONDS = 300.0
 """How often the backups of shared PVCs are listed between requests. An object store may charge for that."""
@@ -44,20 +52,20 @@ class Reconciler:
     """
 
     def __init__(
-        self, api: RestClient, backend: BlockBackend, drivers: Mapping[str, str], clock: Clock, installation: str
+        self, kube: KubeClient, backend: BlockBackend, drivers: Mapping[str, str], clock: Clock, installation: str
     ) -> None:
-        self._api = api
+        self._kube = kube
         self._backend = backend
         self._rpc = backend.backups.replications
         self._drivers = drivers
         self._clock = clock
         self._installation = installation
-        self._drills = Drills(api, backend, installation)
+        self._drills = Drills(kube, backend, installation)
         self._next_backup_check = 0.0
         self._backups: dict[SharedSource, dict[str, str]] = {}
         """The fields of `ClaimStatus` that the last search for the backup of each source has yielded."""
 
-    async def reconcile(self, resource: Manifest, namespaces: Collection[str]) -> None:
+    async def reconcile(self, resource: CurveReplication, namespaces: Collection[str]) -> None:
         """Reconcile a CurveReplication once, and write the result or the error to its status.
 
         Args:
@@ -80,9 +88,9 @@ class Reconciler:
         await self._publish(resource, status, problem)
 
     async def _reconcile(
-        self, resource: Manifest, before: SiteStatus, namespaces: Collection[str]
+        self, resource: CurveReplication, before: SiteStatus, namespaces: Collection[str]
     ) -> tuple[SiteStatus, str]:
-        spec = resource["spec"]
+        spec = resource.settings
         site = await self._get_or_create(resource, before)
         observed = await self._observe(spec, site, before)
         entries = claims.assess_claims(spec, observed, before, is_primary=site.role == pb.ROLE_PRIMARY)
@@ -119,14 +127,14 @@ class Reconciler:
         is_seeding = site.role == pb.ROLE_STANDBY and site.phase == pb.PHASE_SEEDING
         return status, problem or requests.describe_problems(status.claims, *(["Conflict"] if is_seeding else []))
 
-    async def _get_or_create(self, resource: Manifest, before: SiteStatus) -> pb.Replication:
-        name = resource["metadata"]["name"]
-        spec = resource["spec"]
+    async def _get_or_create(self, resource: CurveReplication, before: SiteStatus) -> pb.Replication:
+        name = resource.name
+        spec = resource.settings
         try:
             site: pb.Replication = await self._rpc.Get(pb.ReplicationRef(name=name))
         except NotFound:
             # After a loss of the service's etcd, the initial role may be long out of date.
-            role = pb.ROLE_PRIMARY if (before.role or spec["initialRole"]) == "Primary" else pb.ROLE_STANDBY
+            role = pb.ROLE_PRIMARY if (before.role or spec.initial_role) == "Primary" else pb.ROLE_STANDBY
             standby = self._standby_spec(spec, await self._observe(spec, pb.Replication(), before))
             site = await self._rpc.Apply(pb.ApplyRequest(name=name, role=role, standby=standby))
         if site.phase == pb.PHASE_DELETING:
@@ -134,10 +142,10 @@ class Reconciler:
         resources.check_owner(resource, site.standby.labels, self._installation)
         return site
 
-    async def _observe(self, spec: Manifest, site: pb.Replication, before: SiteStatus) -> Observed:
-        api = self._api
+    async def _observe(self, spec: ReplicationSpec, site: pb.Replication, before: SiteStatus) -> Observed:
+        kube = self._kube
         cluster = await self._backend.cluster_id()
-        found = _by_name(await api.items(resources.claims_path(spec["claims"]["namespace"])))
+        found = await self._list_by_name(PersistentVolumeClaim, spec.claims.namespace)
         shared = claims.decode_shared(site.description, before)
         replicas = {}
         sources = {}
@@ -150,20 +158,24 @@ class Reconciler:
             with suppress(NotFound):
                 if not claims.bound_volume(found.get(each.key)):
                     labels = (await self._backend.get(csi_id)).labels
-                    persistent = await resources.find_persistent_volume(api, csi_id, labels)
+                    persistent = await resources.find_persistent_volume(kube, csi_id, labels)
                     had_claim = PERSISTENT_VOLUME_LABEL in labels
                 manifest = each.description or manifests.get(each.key, "")
                 replicas[each.key] = Replica(csi_id, manifest, each.pool, each.encrypted, persistent, had_claim)
         for name, claim in found.items():
             is_relevant = name in replicas or name in shared or claims.is_selected(spec, claim)
             if is_relevant and (bound := claims.bound_volume(claim)):
-                volume = await api.get(resources.volume_path(bound))
-                sources[name] = volume["spec"].get("csi", {}) if volume else {}
-        classes = _by_name(await api.items("/apis/storage.k8s.io/v1/storageclasses"))
+                volume = await kube.get(PersistentVolume, bound)
+                sources[name] = (volume.spec.csi if volume else None) or CsiSource()
+        classes = await self._list_by_name(StorageClass)
         pools = (await self._backend.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)).pools
         local = {split_pool_name(each.name)[0] for each in pools if is_local_pool(each.name)}
         retained = {each.key: each.path for each in site.retained if claims.is_claim_name(each.key)}
         return Observed(cluster, self._drivers, found, sources, replicas, shared, classes, local, retained)
+
+    async def _list_by_name(self, kind: type[K], namespace: str = "") -> dict[str, K]:
+        # The list is strict, because a PVC that seems to be unbound can leave the replication.
+        return {each.name: each async for each in self._kube.list(kind, namespace, strict=True)}
 
     async def _with_backups(
         self, entries: Sequence[ClaimStatus], site: pb.Replication, before: SiteStatus
@@ -225,32 +237,32 @@ class Reconciler:
         for entry in status.claims if status.role == "Standby" else ():
             claim = observed.claims.get(entry.name)
             if claim and not entry.bound_to:
-                await resources.mark_waiting(self._api, claim)
+                await resources.mark_waiting(self._kube, claim)
             replica = observed.replicas.get(entry.name)
             volume = replica.persistent_volume if replica and entry.state == "Releasing" else None
-            is_released = volume is not None and volume["status"].get("phase") == "Released"
-            if volume and is_released and volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain":
-                await self._api.delete(resources.volume_path(volume["metadata"]["name"]), volume["metadata"]["uid"])
+            is_released = volume is not None and volume.status.phase == "Released"
+            if volume and is_released and volume.spec.persistent_volume_reclaim_policy == "Retain":
+                await self._kube.delete(PersistentVolume, volume.name, uid=volume.uid)
 
-    def _standby_spec(self, spec: Manifest, observed: Observed) -> pb.StandbySpec:
+    def _standby_spec(self, spec: ReplicationSpec, observed: Observed) -> pb.StandbySpec:
         labels = {
             CREATOR_LABEL: self._backend.driver,
             resources.INSTALLATION_LABEL: self._installation,
-            resources.NAMESPACE_LABEL: spec["claims"]["namespace"],
+            resources.NAMESPACE_LABEL: spec.claims.namespace,
         }
         standby = pb.StandbySpec(owner="csi", labels=labels)
-        if name := spec.get("storageClassName"):
+        if name := spec.storage_class_name:
             if problem := claims.check_class(name, "block", observed):
                 raise InvalidArgument(problem, where="spec.storageClassName", todo="Choose another class")
-            standby.pool = observed.classes[name].get("parameters", {}).get("pool", DEFAULT_POOL)
+            standby.pool = observed.classes[name].parameters.get("pool", DEFAULT_POOL)
         return standby
 
     async def _configure(
-        self, spec: Manifest, site: pb.Replication, entries: Sequence[ClaimStatus], observed: Observed
+        self, spec: ReplicationSpec, site: pb.Replication, entries: Sequence[ClaimStatus], observed: Observed
     ) -> None:
         """Pass the settings and the PVCs to the service. This never changes the role."""
         change = _describe_group(site, entries, {}, observed.cluster)
-        change.interval_seconds = spec["intervalSeconds"]
+        change.interval_seconds = spec.interval_seconds
         try:
             change.standby.CopyFrom(self._standby_spec(spec, observed))
         # A wrong class must not keep new PVCs from being replicated.
@@ -258,7 +270,7 @@ class Reconciler:
             await self._rpc.Apply(change)
 
     async def _advance(
-        self, spec: Manifest, site: pb.Replication, status: SiteStatus, request: Request, observed: Observed
+        self, spec: ReplicationSpec, site: pb.Replication, status: SiteStatus, request: Request, observed: Observed
     ) -> SiteStatus:
         """Take the next step of a running request."""
         if request.state == "New" and not requests.has_expired(request, site, self._clock.wall()):
@@ -266,7 +278,7 @@ class Reconciler:
             token = site.force_token if request.force else ""
             now = int(self._clock.wall())
             return _with_request(status, request, state="Preparing", started=now, force_token=token, message="")
-        namespace = spec["claims"]["namespace"]
+        namespace = spec.claims.namespace
         pods = await self._find_pods(namespace, observed) if request.action == "Demote" else {}
         step, reason = requests.decide(request, site, status.claims, pods, self._clock.wall())
         if step != "act":
@@ -298,12 +310,11 @@ class Reconciler:
     async def _find_pods(self, namespace: str, observed: Observed) -> dict[str, str]:
         """Return a pod for each PVC in use. A finished pod counts for a shared PVC, which it may just have changed."""
         found = {}
-        for pod in await self._api.items(f"/api/v1/namespaces/{namespace}/pods"):
-            has_ended = pod["status"].get("phase") in ("Succeeded", "Failed")
-            for volume in pod["spec"].get("volumes", ()):
-                name = volume.get("persistentVolumeClaim", {}).get("claimName")
-                if name in observed.sources and (not has_ended or observed.find_directory(name)):
-                    found[name] = pod["metadata"]["name"]
+        # The list is strict, because a demotion begins as soon as no pod seems to use a PVC.
+        async for pod in self._kube.list(Pod, namespace, strict=True):
+            for name in pod.claim_names:
+                if name in observed.sources and (not pod.has_ended or observed.find_directory(name)):
+                    found[name] = pod.name
         return found
 
     async def _back_up(
@@ -320,22 +331,20 @@ class Reconciler:
             )
             # With these labels, `kubectl curve restore` would take abandoned files for the newest ones.
             if is_final:
-                uid = (await self._api.read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]
+                uid = (await self._kube.require(Namespace, namespace)).uid
                 create.labels.update({**labels_of(observed.claims[name]), NAMESPACE_UID_LABEL: uid})
             backup = await rpc.Create(create)
         if backup.state not in (backups_pb2.STATE_RUNNING, backups_pb2.STATE_DONE):
             raise FailedPrecondition(f"cannot back up the shared PVC {name}: {to_exception(backup.error)}")
         return backup
 
-    async def _publish(self, resource: Manifest, status: SiteStatus, problem: str) -> None:
+    async def _publish(self, resource: CurveReplication, status: SiteStatus, problem: str) -> None:
         """Write the status with its Ready condition, unless the resource has changed since it was read."""
-        metadata = resource["metadata"]
-        before = resource.get("status") or {}
         is_failing = status.phase in ("Failing", "Superseded")
         message = (status.message if is_failing else "") or problem or status.message
         ready = "False" if problem or is_failing else "True"
-        since = (each["lastTransitionTime"] for each in before.get("conditions", ()) if each["status"] == ready)
-        common = {"observedGeneration": metadata["generation"], "message": message[:_MAX_MESSAGE_LENGTH]}
+        since = (each.last_transition_time for each in resource.conditions if each.status == ready)
+        common = {"observedGeneration": resource.metadata.generation, "message": message[:_MAX_MESSAGE_LENGTH]}
         condition = {
             "type": "Ready",
             "status": ready,
@@ -343,14 +352,17 @@ class Reconciler:
             "lastTransitionTime": next(since, format_time(int(self._clock.wall() * 1000))),
         }
         after = status.model_dump(by_alias=True, exclude_none=True) | common | {"conditions": [condition | common]}
-        if after != before:
-            path = f"{resources.replications_path(metadata['namespace'])}/{metadata['name']}/status"
+        if after != resource.status:
+            version = resource.metadata.resource_version
+            # The subresource ignores everything but the status, so nothing else has to be sent.
+            manifest = {
+                "apiVersion": CurveReplication.resource.api_version,
+                "kind": CurveReplication.resource.kind,
+                "metadata": {"name": resource.name, "namespace": resource.namespace, "resourceVersion": version},
+                "status": after,
+            }
             with suppress(Aborted, NotFound):
-                await self._api.call("PUT", path, {**resource, "status": after})
-
-
-def _by_name(items: Sequence[Manifest]) -> dict[str, Manifest]:
-    return {each["metadata"]["name"]: each for each in items}
+                await self._kube.replace(CurveReplication, manifest, subresource="status")
 
 
 def _with_request(status: SiteStatus, request: Request, **changes: object) -> SiteStatus:

@@ -6,7 +6,6 @@ watches.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from grpc import aio
 
 from curve_csi.proto import pluginregistration_pb2 as registration
 from curve_csi.proto import pluginregistration_pb2_grpc
+from curve_storage.aio.repeat import repeat
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs
 
@@ -96,7 +96,9 @@ class Registration:
         also does not retry a failed registration (kubernetes/kubernetes#118317). Errors are logged and retried.
         """
         registered: Mapping[str, str] | None = None
-        while True:
+
+        async def refresh() -> None:
+            nonlocal registered
             try:
                 if self._server is None:
                     await self.open()
@@ -111,11 +113,18 @@ class Registration:
                     )
                     await self.close()
                     await self.open()
-            except Exception as error:
-                log.warning("failed to refresh the node's topology at the kubelet; retrying", error=str(error))
+            except Exception:
                 # It is unknown what the kubelet received at first, so force a new registration.
                 registered = registered or {}
-            await asyncio.sleep(period if self._server is not None else min(period, RETRY_INTERVAL))
+                raise
+
+        await repeat(
+            "kubelet registration",
+            refresh,
+            interval=lambda: period if self._server is not None else min(period, RETRY_INTERVAL),
+            log=log,
+            failure="failed to refresh the node's topology at the kubelet; retrying",
+        )
 
 
 async def log_until_registered(
@@ -125,11 +134,14 @@ async def log_until_registered(
 
     All configured directories are created, so nothing else would reveal that the kubelet watches none of them.
     """
-    while True:
-        await asyncio.sleep(period)
-        if any(each.has_kubelet_responded for each in registrations):
-            return
+
+    async def complain() -> None:
         log.error(
             "no kubelet has registered the driver: no volume can be used on this node",
             hint="Add the --root-dir of its kubelet to the Helm value csi.otherKubeletDirs",
         )
+
+    def has_responded() -> bool:
+        return any(each.has_kubelet_responded for each in registrations)
+
+    await repeat("registration check", complain, interval=period, pause_first=True, until=has_responded, log=log)

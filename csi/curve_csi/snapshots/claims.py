@@ -8,27 +8,29 @@ from collections.abc import Mapping
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube import credentials
-from curve_kube.rest import Manifest, RestClient, path_segment
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.meta import ADOPTION_ANNOTATIONS, Manifest
+from curve_kube.objects.snapshots import VolumeSnapshot
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NAMESPACE_UID_LABEL
 
-_SNAPSHOT_GROUP = "snapshot.storage.k8s.io"
-_KEPT_FIELDS = ("accessModes", "storageClassName", "volumeMode", "volumeAttributesClassName")
-_KEPT_ANNOTATIONS = ("meta.helm.sh/", "cnpg.io/nodeSerial", "cnpg.io/pvcStatus")
-"""Helm and CloudNativePG adopt a PVC only if it has these. Others describe the lost volume, or might overwrite data."""
+
+def _connect() -> KubeClient:
+    return KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig(), short_lived=True))
 
 
-async def read_volume_snapshot(parameters: Mapping[str, str]) -> Manifest | None:
+async def read_volume_snapshot(parameters: Mapping[str, str]) -> VolumeSnapshot | None:
     """Return the VolumeSnapshot that a CreateSnapshot request names, or None if Kubernetes did not send the request."""
-    namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
+    name = parameters.get(f"{RESERVED_PREFIX}volumesnapshot/name")
     if not name:
         return None
-    return await _read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
-
-
-async def _read(path: str) -> Manifest:
-    return await RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True).read(path)
+    return await _connect().require(
+        VolumeSnapshot, name, parameters.get(f"{RESERVED_PREFIX}volumesnapshot/namespace", "")
+    )
 
 
 async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
@@ -38,38 +40,47 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
         FailedPrecondition: The VolumeSnapshot was replaced or already had a backup, so a new backup would hold other
             data than it states.
     """
-    namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
     if (snapshot := await read_volume_snapshot(parameters)) is None:
         return {}
     # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
     content = parameters.get(CONTENT_NAME, "")
-    if not content.endswith(snapshot["metadata"]["uid"]):
+    if not content.endswith(snapshot.uid):
         raise FailedPrecondition(
-            f"cannot start the backup: its VolumeSnapshot {namespace}/{name} was deleted",
+            f"cannot start the backup: its VolumeSnapshot {snapshot.namespace}/{snapshot.name} was deleted",
             where=content,
             todo="Delete this VolumeSnapshotContent",
         )
-    if taken := (snapshot.get("status") or {}).get("creationTime"):
+    if taken := snapshot.status.creation_time:
         raise FailedPrecondition(
             f"the backup that began at {taken} has failed or was deleted",
-            where=f"{namespace}/{name}",
+            where=f"{snapshot.namespace}/{snapshot.name}",
             todo="Delete the VolumeSnapshot and create another",
         )
-    claim = path_segment(snapshot["spec"]["source"]["persistentVolumeClaimName"])
-    labels = labels_of(await _read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
-    return {**labels, NAMESPACE_UID_LABEL: (await _read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]}
+    kube = _connect()
+    claim_name = snapshot.spec.source.persistent_volume_claim_name
+    claim = await kube.require(PersistentVolumeClaim, claim_name, snapshot.namespace)
+    namespace = await kube.require(Namespace, snapshot.namespace)
+    return {**labels_of(claim), NAMESPACE_UID_LABEL: namespace.uid}
 
 
-def labels_of(claim: Manifest) -> dict[str, str]:
+def labels_of(claim: PersistentVolumeClaim) -> dict[str, str]:
     """Return labels that hold a PVC's name and those parts of its manifest that are valid in another cluster."""
-    metadata = {key: value for key, value in claim["metadata"].items() if key in ("name", "namespace", "labels")}
-    annotations = claim["metadata"].get("annotations") or {}
-    if kept := {key: value for key, value in annotations.items() if key.startswith(_KEPT_ANNOTATIONS)}:
+    metadata: Manifest = {"name": claim.name, "namespace": claim.namespace}
+    if claim.metadata.labels:
+        metadata["labels"] = claim.metadata.labels
+    # Other annotations describe the lost volume, or might overwrite data.
+    if kept := {key: value for key, value in claim.metadata.annotations.items() if key in ADOPTION_ANNOTATIONS}:
         metadata["annotations"] = kept
-    spec = {key: value for key, value in claim["spec"].items() if key in _KEPT_FIELDS}
+    portable = {
+        "accessModes": claim.spec.access_modes or None,
+        "storageClassName": claim.spec.storage_class_name,
+        "volumeMode": claim.spec.volume_mode,
+        "volumeAttributesClassName": claim.spec.volume_attributes_class_name or None,
+    }
+    spec = {key: value for key, value in portable.items() if value is not None}
     return {
-        CLAIM_LABEL: f"{metadata['namespace']}/{metadata['name']}",
-        NAMESPACE_LABEL: metadata["namespace"],
+        CLAIM_LABEL: f"{claim.namespace}/{claim.name}",
+        NAMESPACE_LABEL: claim.namespace,
         MANIFEST_LABEL: json.dumps({"metadata": metadata, "spec": spec}, separators=(",", ":")),
     }
 

@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from curve_kube.objects.meta import Condition, KubeObject, Manifest, Resource
+from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, Manifest, Record, Resource
 
 API: Final = "operator.curve.io/v1"
 
@@ -48,7 +48,27 @@ class CurveSnapshotSchedule(CustomResource, frozen=True):
     resource: ClassVar[Resource] = Resource(API, "CurveSnapshotSchedule", "curvesnapshotschedules")
 
 
+class ReplicatedClaims(Record, frozen=True):
+    """The PVCs that a CurveReplication selects."""
+
+    namespace: str = ""
+    selector: LabelSelector = msgspec.field(default_factory=LabelSelector)
+
+
+class ReplicationSpec(Record, frozen=True):
+    """The spec of a CurveReplication, to which the API server has added the defaults of the CRD."""
+
+    claims: ReplicatedClaims = msgspec.field(default_factory=ReplicatedClaims)
+    initial_role: str = ""
+    interval_seconds: int = 0
+    storage_class_name: str = ""
+
+
 class CurveReplication(CustomResource, frozen=True):
     """The replication of a group of PVCs to another site."""
 
     resource: ClassVar[Resource] = Resource(API, "CurveReplication", "curvereplications")
+
+    @property
+    def settings(self) -> ReplicationSpec:
+        return msgspec.convert(self.spec, ReplicationSpec)

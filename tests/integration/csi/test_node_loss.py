@@ -26,8 +26,15 @@ from curve_csi.options import parse
 from curve_csi.recovery.controller import Recovery, RecoveryTiming
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube.client import KubeClient
+from curve_kube.connection import Request
 from curve_kube.credentials import in_cluster_or_kubeconfig
-from curve_kube.rest import RestClient
+from curve_kube.direct import DirectConnection
+from curve_kube.objects import pods
+from curve_kube.objects.core import Event, Lease, Node
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.storage import VolumeAttachment
+from curve_kube.objects.workloads import Job
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -58,9 +65,6 @@ BLOCK = "block.csi.curve.io"
 FS = "fs.csi.curve.io"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 AFTER = 4
-PODS = "/api/v1/namespaces/default/pods"
-ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
-LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 READY = {"type": "Ready", "status": "True"}
 FOREIGN = "kubernetes.io/csi/other^x"
 
@@ -132,25 +136,26 @@ class NodeLossHarness:
         asked: How often recovery has read each Node, which it does when the node misses heartbeats.
     """
 
-    def __init__(self, plane: ControlPlane, api: RestClient, cluster: Cluster, stack: AsyncExitStack) -> None:
+    def __init__(self, plane: ControlPlane, api: KubeClient, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.plane = plane
         self.api = api
+        self.access = in_cluster_or_kubeconfig()
         self.cluster = cluster
         self.stack = stack
         self.running = set(NODES)
         self.asked = Counter[str]()
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
-    async def merge(self, path: str, changes: Any) -> None:
-        await self.api.call("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
+    async def items(self, kind: type[KubeObject], namespace: str = "", **selectors: Any) -> list[Any]:
+        return [each async for each in self.api.list_manifests(kind, namespace, **selectors)]
 
     async def kubelets(self) -> None:
         for name in NODES:
-            await self.merge(f"/api/v1/nodes/{name}/status", {"status": {"conditions": [READY]}})
+            await self.api.patch(Node, name, "", {"status": {"conditions": [READY]}}, subresource="status")
         while True:
             now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
             for name in list(self.running):
-                await self.merge(f"{LEASES}/{name}", {"spec": {"renewTime": now}})
+                await self.api.patch(Lease, name, "kube-node-lease", {"spec": {"renewTime": now}})
             await asyncio.sleep(0.7)
 
     async def claim(self, name: str, driver: str, handle: str) -> None:
@@ -180,10 +185,10 @@ class NodeLossHarness:
         await asyncio.to_thread(self.plane.apply, stateful if owner else manifest("v1", "Pod", f"{name}-0", spec))
 
     async def pod(self, name: str) -> Any:
-        return await self.api.get(f"{PODS}/{name}-0")
+        return await self.api.get_manifest(pods.Pod, f"{name}-0", "default")
 
     async def attachment(self, name: str, node: str) -> Any:
-        found = [each for each in await self.api.items(ATTACHMENTS) if each["status"]["attached"]]
+        found = [each for each in await self.items(VolumeAttachment) if each["status"]["attached"]]
         wanted = {"attacher": BLOCK, "nodeName": node, "source": {"persistentVolumeName": name}}
         return next((each for each in found if each["spec"] == wanted), None)
 
@@ -195,24 +200,28 @@ class NodeLossHarness:
             return pod is not None and not pod["spec"].get("nodeName")
 
         await until(f"a new pod of {name}", waiting)
-        await self.api.create(f"{PODS}/{name}-0/binding", {"metadata": {"name": f"{name}-0"}, "target": {"name": node}})
+        binding = {"metadata": {"name": f"{name}-0"}, "target": {"name": node}}
+        request = Request("POST", f"/api/v1/namespaces/default/pods/{name}-0/binding", body=binding)
+        async with DirectConnection(self.access, short_lived=True).send(request) as response:
+            assert response.ok
         attachment = await until(f"{name} attached to {node}", lambda: self.attachment(name, node))
         used = [*(await self.in_use(node) or [FOREIGN]), f"kubernetes.io/csi/{BLOCK}^{volume[1]}"]
-        await self.merge(f"/api/v1/nodes/{node}/status", {"status": {"volumesInUse": used}})
+        await self.api.patch(Node, node, "", {"status": {"volumesInUse": used}}, subresource="status")
         epoch = int(attachment["status"]["attachmentMetadata"]["epoch"])
         opened = await BlockVolume.open(self.cluster, volume_id=volume[0], epoch=epoch, timeout=30)
         self.stack.push_async_callback(opened.close)
-        await self.merge(f"{PODS}/{name}-0/status", {"status": {"phase": "Running", "conditions": [READY]}})
+        running = {"status": {"phase": "Running", "conditions": [READY]}}
+        await self.api.patch(pods.Pod, f"{name}-0", "default", running, subresource="status")
         return opened
 
     async def in_use(self, node: str) -> list[str]:
-        return (await self.api.get(f"/api/v1/nodes/{node}") or {})["status"].get("volumesInUse") or []
+        return (await self.api.get_manifest(Node, node) or {})["status"].get("volumesInUse") or []
 
     async def taints(self, node: str) -> list[str]:
-        return [each["key"] for each in (await self.api.get(f"/api/v1/nodes/{node}") or {})["spec"].get("taints", [])]
+        return [each["key"] for each in (await self.api.get_manifest(Node, node) or {})["spec"].get("taints", [])]
 
     async def told(self, name: str, reason: str) -> list[Any]:
-        return await self.api.items("/api/v1/events", fieldSelector=f"involvedObject.name={name},reason={reason}")
+        return await self.items(Event, fields=f"involvedObject.name={name},reason={reason}")
 
     async def holder(self, number: int) -> str:
         request = mds.GetVolumeRequest(volume=mds.VolumeRef(id=number))
@@ -236,7 +245,7 @@ async def world(
         cluster = Cluster(load_client_config(layout.client_file))
         stack.push_async_callback(cluster.close)
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
-        made = NodeLossHarness(plane, RestClient(in_cluster_or_kubeconfig()), cluster, stack)
+        made = NodeLossHarness(plane, KubeClient(DirectConnection(in_cluster_or_kubeconfig())), cluster, stack)
         stack.push_async_callback(made.api.close)
         monkeypatch.setenv("KUBECONFIG", str(own))
 
@@ -267,7 +276,10 @@ async def world(
         )
         replicas = [
             Recovery(
-                options, cluster, Observed(RestClient(in_cluster_or_kubeconfig()), options.recover, cluster.clock), pace
+                options,
+                cluster,
+                Observed(KubeClient(DirectConnection(in_cluster_or_kubeconfig())), options.recover, cluster.clock),
+                pace,
             )
             for _ in "ab"
         ]
@@ -367,16 +379,18 @@ async def test_recovery_handles_manually_deleted_volume_attachments(world: NodeL
         await world.workload(name, name, owner=name == "fenced")
         await world.start(name, "n4", volumes[name])
     # Delete the pod and bypass the attacher, so that the MDS is never told to detach the volume.
-    await world.api.delete(f"{PODS}/forgotten-0", (await world.pod("forgotten"))["metadata"]["uid"], force=True)
+    await world.api.delete(
+        pods.Pod, "forgotten-0", "default", uid=(await world.pod("forgotten"))["metadata"]["uid"], force=True
+    )
     metadata = (await world.attachment("forgotten", "n4"))["metadata"]
-    await world.merge(f"{ATTACHMENTS}/{metadata['name']}", {"metadata": {"finalizers": None}})
-    await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
+    await world.api.patch(VolumeAttachment, metadata["name"], "", {"metadata": {"finalizers": None}})
+    await world.api.delete(VolumeAttachment, metadata["name"], uid=metadata["uid"])
     await until("the release", lambda: world.told("n4", "CurveVolumeReleased"))
     assert [await world.holder(number) for number, _ in volumes.values()] == ["n4", "", "n4"]
     # After a normal deletion Kubernetes attaches the volume again, which fences the running pod.
     assert "deletionTimestamp" not in (await world.pod("fenced"))["metadata"]
     metadata = (await world.attachment("fenced", "n4"))["metadata"]
-    await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
+    await world.api.delete(VolumeAttachment, metadata["name"], uid=metadata["uid"])
     await until("the event", lambda: world.told("fenced-0", "CurveMountDead"))
     assert (await world.pod("fenced"))["metadata"]["deletionGracePeriodSeconds"] > 0
 
@@ -389,13 +403,13 @@ async def test_job_pod_failure_policy_can_ignore_node_loss(world: NodeLossHarnes
     spec = {"backoffLimit": 0, "podFailurePolicy": policy, "template": {"spec": {**pod, "nodeName": "n5"}}}
     await asyncio.to_thread(world.plane.apply, manifest("batch/v1", "Job", "batch", spec))
     await until("the attachment", lambda: world.attachment("batch", "n5"))
-    (first,) = await world.api.items(PODS, labelSelector="job-name=batch")
+    (first,) = await world.items(pods.Pod, "default", labels="job-name=batch")
     world.running.remove("n5")
 
     async def successor() -> bool:
-        job = await world.api.get("/apis/batch/v1/namespaces/default/jobs/batch") or {}
+        job = await world.api.get_manifest(Job, "batch", "default") or {}
         assert not job["status"].get("failed")
-        found = await world.api.items(PODS, labelSelector="job-name=batch")
+        found = await world.items(pods.Pod, "default", labels="job-name=batch")
         return any(each["metadata"]["uid"] != first["metadata"]["uid"] for each in found)
 
     await until("another pod of the Job", successor)

@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 from curve_csi.replication import resources
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.decoding import from_manifest
 from curve_kube.replication import ClaimStatus, Drill, Request, SiteStatus
 from curve_kubectl import replication
 from curve_kubectl.client import Kubectl
@@ -170,7 +172,7 @@ def test_plugin_warns_if_the_deletion_policy_is_missing(
 def test_api_server_records_when_each_request_was_written(plane: ControlPlane) -> None:
     def find_time() -> int:
         done = plane.kubectl("get", "curvereplication/shop", "-n", NAMESPACE, "--show-managed-fields", "--output=json")
-        return resources.find_last_change(json.loads(done.stdout))
+        return resources.find_last_change(from_manifest(CurveReplication, json.loads(done.stdout)))
 
     for request_id in ("1", "2"):
         earlier = find_time()

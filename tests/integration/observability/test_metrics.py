@@ -19,6 +19,7 @@ from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.recovery.claim_labels import ClaimLabeler
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.units import GiB, MiB
 from testkit.docs.documents import ROOT
@@ -59,7 +60,7 @@ def provision(site: Site, name: str, **parameters: str) -> str:
     return site.on_cluster(lambda cluster: controller(cluster).CreateVolume(request, None)).volume.volume_id
 
 
-def relabel(site: Site, *rounds: list[dict[str, Any]]) -> None:
+def relabel(site: Site, *rounds: list[PersistentVolume]) -> None:
     """Show successive lists of PersistentVolumes to the controller."""
 
     async def run(cluster: Cluster) -> None:

@@ -26,8 +26,9 @@ from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
+from curve_kube.client import KubeClient
 from curve_kube.credentials import in_cluster_or_kubeconfig
-from curve_kube.rest import RestClient
+from curve_kube.direct import DirectConnection
 from curve_storage.cli.connect import connect_mds
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, InUse, PermissionDenied, Unavailable
 from curve_storage.playground import Playground, PlaygroundOptions
@@ -286,7 +287,7 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
         cleanup.push_async_callback(host.close)
         service = NodeService(host, FixedNodes({}), "b", DRIVER)
         cleanup.push_async_callback(service.devices.release, device.volume_id)
-        api = OwnershipApi(host, RestClient(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
+        api = OwnershipApi(host, KubeClient(DirectConnection(in_cluster_or_kubeconfig(), short_lived=True)), DRIVER)
         cleanup.push_async_callback(api.stop)
         client = await cleanup.enter_async_context(ClientSession(f"http://127.0.0.1:{api.start('127.0.0.1', 0)}"))
         target = await publish("user", read_only=True)

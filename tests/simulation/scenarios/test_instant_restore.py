@@ -20,7 +20,10 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.restore_events import RestoreEvents
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
+from curve_kube.objects.core import Event
+from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -519,15 +522,17 @@ async def test_claim_gets_events_for_progress_stall_and_end(admin: Administrator
     claim = {"namespace": "shop", "name": "data", "uid": "1"}
     source = {"driver": "driver", "volumeHandle": str(volume_id.create(cluster_id, "default", task.volume_id))}
 
-    async def items(_: str) -> list[Manifest]:
-        return [{"spec": {"csi": source, "claimRef": claim}, "status": {"phase": "Bound"}}]
+    async def list_all(kind: type[PersistentVolume], *, strict: bool) -> list[PersistentVolume]:
+        return [from_manifest(kind, {"spec": {"csi": source, "claimRef": claim}, "status": {"phase": "Bound"}})]
 
-    async def create(path: str, event: Manifest) -> None:
-        assert path == "/api/v1/namespaces/shop/events"
+    async def create(kind: type[Event], event: Manifest) -> None:
+        assert kind is Event and event["metadata"]["namespace"] == "shop"
         assert event["involvedObject"] == {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim}
         events.append(f"{event['type']} {event['reason']}: {event['message']}")
 
-    objects = KubeObjects(SimpleNamespace(items=items, create=create), {"block": "driver"}, admin.connection.clock)
+    objects = KubeObjects(
+        SimpleNamespace(list_all=list_all, create=create), {"block": "driver"}, admin.connection.clock
+    )
     reporter = RestoreEvents(admin.connection, objects, "driver")
 
     async def expect_after(seconds: float, pattern: str) -> None:

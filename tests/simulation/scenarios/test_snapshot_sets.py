@@ -17,6 +17,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import barrier, claims
 from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.snapshots.parameters import CONTENT_NAME
+from curve_kube.objects.decoding import from_manifest
 from curve_storage.client.backups import RESERVED_LABEL, reserved_name
 from curve_storage.errors import Aborted, SnapshotSpaceFull
 from curve_storage.model import snapshot_space
@@ -34,11 +35,11 @@ pytestmark = pytest.mark.timeout(600)
 def kubernetes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every VolumeSnapshot belongs to one set of three."""
 
-    async def read(path: str) -> Any:
+    async def require(kind: Any, name: str, namespace: str = "") -> Any:
         metadata = {"name": "x", "namespace": "shop", "uid": "uid", "annotations": {SET_ANNOTATION: "run/3"}}
-        return {"metadata": metadata, "spec": {"source": {"persistentVolumeClaimName": "x"}}}
+        return from_manifest(kind, {"metadata": metadata, "spec": {"source": {"persistentVolumeClaimName": "x"}}})
 
-    monkeypatch.setattr(claims, "_read", read)
+    monkeypatch.setattr(claims, "_connect", lambda: SimpleNamespace(require=require))
 
 
 class Driver:

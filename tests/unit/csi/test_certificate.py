@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from curve_csi.fs.mount_access import claims_of, filesystem_of, publications
-from curve_csi.kube import node_certificate as certificate
+from curve_csi.fs.mount_access import publications, summarize_pod, summarize_volume
 from curve_csi.kube.node_certificate import NodeCertificate, find_certificate_problem, is_renewal_due
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume
 from curve_operator.controllers.node_certificates import certify
 from curve_operator.pki import authority as tls
+from curve_storage.aio import repeat
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import PermissionDenied
@@ -71,13 +72,13 @@ class Signer:
     def held(self) -> bytes:
         return node_certificate.read(self._folder)[0]
 
-    async def create(self, path: str, body: Any) -> Any:
+    async def create(self, kind: Any, body: Any) -> Any:
         self.asked += 1
         self._given = base64.b64encode(certify(body, "a", self.authority, self.now + self.ahead)).decode()
         return {"metadata": {"name": "r"}}
 
-    async def read(self, path: str) -> Any:
-        return {"metadata": {"name": "r"}, "status": {"certificate": self._given}}
+    async def require(self, kind: Any, name: str) -> Any:
+        return from_manifest(kind, {"status": {"certificate": self._given}})
 
 
 async def test_node_renews_certificate_before_compromised_ca_is_removed(tmp_path: Path) -> None:
@@ -115,12 +116,12 @@ async def test_node_with_fast_clock_does_not_renew_continuously(
     slept = 0.0
     signer.now, signer.ahead = NOW + timedelta(days=40), timedelta(days=-40)
 
-    async def sleep(seconds: float) -> None:
+    async def sleep(seconds: float, wake: None) -> None:
         nonlocal slept
         if (slept := slept + seconds) > 3600:
             raise TimeoutError
 
-    monkeypatch.setattr(certificate, "asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
+    monkeypatch.setattr(repeat, "_pause", sleep)
     with pytest.raises(TimeoutError):
         await signer.plugin.run()
     assert signer.asked < 10 and signer.plugin.problem is None
@@ -155,11 +156,11 @@ def test_filesystem_is_published_for_bound_claims_of_live_pods() -> None:
         volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "tmp", "ephemeral": {}}]
         spec = {"nodeName": node, "volumes": [*volumes, {"name": "other", "emptyDir": {}}]}
         metadata |= {"name": node, "namespace": namespace}
-        return claims_of({"metadata": metadata, "spec": spec, "status": {"phase": phase}})
+        return summarize_pod(from_manifest(Pod, {"metadata": metadata, "spec": spec, "status": {"phase": phase}}))
 
     def volume(claim: str, handle: str, driver: str = "fs", phase: str = "Bound") -> Any:
         spec = {"csi": {"driver": driver, "volumeHandle": handle}, "claimRef": {"namespace": "a", "name": claim}}
-        return filesystem_of({"spec": spec, "status": {"phase": phase}}, "fs")
+        return summarize_volume(from_manifest(PersistentVolume, {"spec": spec, "status": {"phase": phase}}), "fs")
 
     mirror = {"kubernetes.io/config.mirror": "1"}
     pods = [pod("n0"), pod("n1"), pod("n2", "b"), pod("n3", phase="Failed"), pod("n4", annotations=mirror), pod("")]

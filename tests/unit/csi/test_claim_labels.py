@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from curve_csi.recovery.claim_labels import choose_labels
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.telemetry.claims import labels_for
 
 DRIVERS = {"block": "block.csi.curve.io", "fs": "fs.csi.curve.io"}
 
 
-def persistent_volume(kind: str, handle: str, claim: str, phase: str = "Bound", year: int = 2026) -> dict[str, Any]:
-    return {
+def persistent_volume(kind: str, handle: str, claim: str, phase: str = "Bound", year: int = 2026) -> PersistentVolume:
+    manifest = {
         "metadata": {"name": f"pv-{claim}", "creationTimestamp": f"{year}-01-01T00:00:00Z"},
         "spec": {
             "csi": {"driver": DRIVERS.get(kind, kind), "volumeHandle": handle},
@@ -21,6 +21,7 @@ def persistent_volume(kind: str, handle: str, claim: str, phase: str = "Bound", 
         },
         "status": {"phase": phase},
     }
+    return from_manifest(PersistentVolume, manifest)
 
 
 @pytest.mark.parametrize(
@@ -28,7 +29,7 @@ def persistent_volume(kind: str, handle: str, claim: str, phase: str = "Bound", 
     [("block", "1.other.default.1f"), ("fs", "1.other/shared/a"), ("nfs", "1.c.default.1f"), ("block", "nonsense")],
 )
 def test_foreign_and_malformed_volumes_are_ignored(kind: str, handle: str) -> None:
-    assert not choose_labels([persistent_volume(kind, handle, "db"), {"spec": {"hostPath": {}}}], DRIVERS, "c")
+    assert not choose_labels([persistent_volume(kind, handle, "db"), PersistentVolume()], DRIVERS, "c")
 
 
 def test_released_volume_has_no_claim() -> None:

@@ -11,6 +11,11 @@ from curve_csi.options import parse
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.kubelet_leases import KubeletMonitor
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube.objects import pods as kubernetes
+from curve_kube.objects.core import Lease
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.storage import PersistentVolume
 from curve_storage.errors import ConfigError
 
 DRIVERS = {"block": "block.test", "fs": "fs.test"}
@@ -20,7 +25,8 @@ FOR_A_WHILE = {"key": pod_policy.UNREACHABLE, "operator": "Exists", "effect": "N
 def watch(kubelets: KubeletMonitor, seconds: range, nodes: int, stopped: Collection[int]) -> None:
     for now in seconds:
         versions = ["0" if n in stopped else str(1 + now // 10) for n in range(nodes)]
-        kubelets.observe([{"metadata": {"name": f"n{n}", "resourceVersion": v}} for n, v in enumerate(versions)], now)
+        leases = [Lease(ObjectMeta(name=f"n{n}", resource_version=version)) for n, version in enumerate(versions)]
+        kubelets.observe(leases, now)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +75,8 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     if "inline" in spec:
         spec["volumes"] = [spec.pop("inline")]
     pod = {"metadata": metadata, "spec": spec, "status": status or {"phase": "Running"}}
-    return pod_policy.summarize_pod(pod, volumes, DRIVERS, "c")
+    decoded = [each and from_manifest(PersistentVolume, each) for each in volumes]
+    return pod_policy.summarize_pod(from_manifest(kubernetes.Pod, pod), decoded, DRIVERS, "c")
 
 
 @pytest.mark.parametrize(
@@ -100,11 +107,6 @@ def test_pod_that_cannot_fail_over_gets_a_reason_to_stay(pod: Pod, stays: str) -
 
 def test_finished_pods_and_pods_without_curve_volumes_are_ignored() -> None:
     assert read() is read(volume("other", "x")) is read(BLOCK, status={"phase": "Succeeded"}) is None
-
-
-def test_pod_claims_include_pvcs_and_ephemeral_volumes() -> None:
-    volumes = [{"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "b", "ephemeral": {}}]
-    assert pod_policy.claims({"metadata": {"name": "p"}, "spec": {"volumes": volumes}}) == ["data", "p-b"]
 
 
 def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] = (), **more: Any) -> Pod:

@@ -16,9 +16,12 @@ from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
-from curve_storage.errors import PermissionDenied, Unavailable
+from curve_kube.client import KubeClient
+from curve_kube.connection import Request
+from curve_kube.objects.decoding import MalformedObject
 from curve_storage.mds.volumes.broken_volumes import REPORT_TTL
 from curve_storage.proto import mds_pb2 as mds
+from tests.support.fake_api_server import FakeApiServer
 
 DRIVERS = {"block": "block.test", "fs": "fs.test"}
 NODES = "/api/v1/nodes"
@@ -29,10 +32,11 @@ ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 MOUNT = mds.HeldMount(id=7, filesystem="shared", path="/mounts/shared/mount")
 
 
-class FakeCluster:
+class FakeCluster(FakeApiServer):
     """A fake Kubernetes API, MDS and clock. `running` holds the nodes that renew their Lease."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.now = 0.0
         self.stored: dict[str, Any] = {}
         self.held: dict[str, mds.HoldingNode] = {}
@@ -49,7 +53,7 @@ class FakeCluster:
         self.cluster: Any = SimpleNamespace(
             clock=clock, mds=SimpleNamespace(admin=self, namespace=self, filesystems=self)
         )
-        self.objects = KubeObjects(self, DRIVERS, clock)  # type: ignore[arg-type]
+        self.objects = KubeObjects(KubeClient(self), DRIVERS, clock)
         self.lost_nodes = LostNodeRecovery(self.cluster, self.objects, 30, Path("/mounts"))
         self.dead_mounts = DeadMountRecovery(self.cluster, self.objects, 10)
         self.forgotten = OrphanedAttachmentRecovery(self.cluster, self.objects, DRIVERS["block"], 30)
@@ -88,25 +92,29 @@ class FakeCluster:
             await rounds.reconcile(await node_inventory.fetch_inventory(self.cluster, 0))
             await asyncio.gather(*asyncio.all_tasks() - before)
 
-    async def get(self, path: str) -> Any:
-        return self.stored.get(path)
-
-    async def items(self, path: str, **query: Any) -> list[Any]:
-        if path == "/api/v1/pods":
-            path = PODS if query["fieldSelector"] == "spec.nodeName=n1" else "nothing"
+    def items(self, path: str) -> list[Any]:
         return [each for key, each in self.stored.items() if key.startswith(f"{path}/")]
 
-    async def create(self, path: str, manifest: Any) -> None:
-        self.reasons.add((manifest["involvedObject"]["name"], manifest["reason"]))
-
-    async def patch(self, path: str, seen: Any, changes: Any) -> None:
-        if self.read_only:
-            raise Unavailable("Kubernetes does not answer")
-
-    async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
-        if path == f"{PODS}/protected":
-            raise PermissionDenied("an admission webhook denied the request")
-        del self.stored[path]
+    def answer(self, request: Request) -> tuple[int, Any]:
+        path = request.path
+        if request.method == "GET" and "limit" in request.query:
+            if path == "/api/v1/pods":
+                path = PODS if request.query["fieldSelector"] == "spec.nodeName=n1" else "nothing"
+            return 200, {"items": self.items(path)}
+        if request.method == "GET":
+            return (200, self.stored[path]) if path in self.stored else (404, {})
+        body: Any = request.body
+        if request.method == "POST":
+            self.reasons.add((body["involvedObject"]["name"], body["reason"]))
+        elif request.method == "DELETE" and path == f"{PODS}/protected":
+            return 403, {"message": "an admission webhook denied the request"}
+        elif request.method == "DELETE":
+            del self.stored[path]
+        elif path.startswith(PODS):
+            self.reasons |= {(body["metadata"]["uid"], each["type"]) for each in body["status"].get("conditions", [])}
+        elif self.read_only:
+            return 503, {"message": "Kubernetes does not answer"}
+        return 200, {}
 
     async def ListNodes(self, request: Any, timeout: float) -> mds.ListNodesReply:
         return mds.ListNodesReply(cluster_id="c", nodes=self.held.values(), unclaimed_mounts=self.unclaimed_mounts)
@@ -114,9 +122,6 @@ class FakeCluster:
     async def ListBrokenVolumes(self, request: Any, timeout: float) -> mds.BrokenVolumes:
         volumes = [mds.BrokenVolume(node="n1", volume_id=1, reason="read-only")] * (self.now < self.broken_until)
         return mds.BrokenVolumes(cluster_id="c", volumes=volumes)
-
-    async def patch_status(self, path: str, uid: str, status: Any) -> None:
-        self.reasons |= {(uid, each["type"]) for each in status.get("conditions", [])}
 
     async def FenceNode(self, request: Any, timeout: float) -> mds.FenceNodeReply:
         return mds.FenceNodeReply(tokens=dict.fromkeys(request.mounts, b"token"))
@@ -251,7 +256,7 @@ async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: F
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT], volumes=[mds.HeldVolume(id=1, epoch=1, opened=True)])
     world.running.remove("n1")
     await world.watch(world.lost_nodes, 30)
-    assert not world.has_pod and not await world.items(ATTACHMENTS)
+    assert not world.has_pod and not world.items(ATTACHMENTS)
     assert not world.released, "by its mount the node is looked at again"
     assert {reason for name, reason in world.reasons if name == "protected"} == {"CurvePodNotMoved"}
 
@@ -297,7 +302,7 @@ async def test_all_pods_of_broken_volume_are_restarted_but_not_a_waiting_replace
     world.stored[f"{PODS}/replacement"]["status"]["phase"] = "Pending"
     world.pod("fs", name="bystander")
     assert await seconds_until_restart(world, broken_volume(world)) == 15
-    assert {each["metadata"]["name"] for each in await world.items(PODS)} == {"replacement", "bystander"}
+    assert {each["metadata"]["name"] for each in world.items(PODS)} == {"replacement", "bystander"}
     assert world.reasons == {("pod", "CurveVolumeBroken"), ("job", "CurveVolumeBroken"), ("job", "DisruptionTarget")}
 
 
@@ -330,16 +335,14 @@ async def test_volume_that_keeps_breaking_is_restarted_less_and_less_often(world
 
 @pytest.mark.parametrize("count", [1, 5000])
 async def test_claim_names_in_a_tenants_pod_neither_reach_the_api_nor_delay_recovery(
-    world: FakeCluster, count: int, monkeypatch: pytest.MonkeyPatch
+    world: FakeCluster, count: int
 ) -> None:
     world.pod("block")
     names = ["?watch=1", "../../..", "%zz", "x" * 100_000, *map(str, range(count))]
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}} for name in names]
     world.put(PODS, "hostile", spec={"volumes": volumes})
-    paths = []
-    get = world.get
-    monkeypatch.setattr(world, "get", lambda path: paths.append(path) or get(path))
     assert [each.name for each in await world.objects.pods_on("n1", "c")] == ["pod"]
+    paths = [each.path for each in world.requests if "limit" not in each.query]
     assert len(paths) < 5 and not [each for each in paths if len(each) > 100 or "?" in each or ".." in each]
 
 
@@ -349,3 +352,21 @@ async def test_claim_that_names_the_volume_of_another_does_not_keep_it_on_a_lost
     world.put("/api/v1/namespaces/default/persistentvolumeclaims", "forged", spec={"volumeName": "block"})
     world.put(PODS, "hostile", spec={"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "forged"}}]})
     assert [each.name for each in await world.objects.pods_on("n1", "c")] == ["pod"]
+
+
+async def test_volume_is_not_released_while_a_pod_on_its_node_cannot_be_read(world: FakeCluster) -> None:
+    world.pod("block")
+    world.stored[f"{PODS}/pod"]["spec"]["tolerations"] = "odd"
+    world.hold("n1", volumes=[mds.HeldVolume(id=1, pool="default", by=DRIVERS["block"])])
+    await world.forgotten.reconcile()
+    with pytest.raises(MalformedObject):
+        await world.forgotten.reconcile()
+    assert not world.released
+
+
+async def test_taint_keeps_all_fields_of_the_other_taints(world: FakeCluster) -> None:
+    other = {"key": "maintenance", "effect": "NoExecute", "timeAdded": "2027-01-01T00:00:00Z"}
+    world.stored[f"{NODES}/n1"]["spec"]["taints"] = [other]
+    await world.objects.taint_node("n1", "7")
+    patch: Any = world.requests[-1].body
+    assert patch["spec"]["taints"] == [other, {"key": "block.test/fenced", "value": "7", "effect": "NoSchedule"}]

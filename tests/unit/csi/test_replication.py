@@ -7,9 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from curve_csi.replication import claims, controller, requests, resources
 from curve_csi.replication.claims import Observed, Replica
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.storage import CsiSource, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kube.replication import AWAITS_DATA, ClaimStatus, Drill, Request, SharedSource, SiteStatus
 from curve_kubectl.claim_backups import build_replicated_claim
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument
@@ -19,11 +24,11 @@ from curve_storage.telemetry import metrics
 
 SPEC = {"initialRole": "Standby", "claims": {"namespace": "shop"}}
 CLASSES = {
-    "block": {"provisioner": "block"},
-    "fs": {"provisioner": "fs"},
-    "foreign": {"provisioner": "other"},
-    "local": {"provisioner": "block", "parameters": {"pool": "nvme"}},
-    "encrypted": {"provisioner": "block", "parameters": {"encrypted": "true"}},
+    "block": StorageClass(provisioner="block"),
+    "fs": StorageClass(provisioner="fs"),
+    "foreign": StorageClass(provisioner="other"),
+    "local": StorageClass(provisioner="block", parameters={"pool": "nvme"}),
+    "encrypted": StorageClass(provisioner="block", parameters={"encrypted": "true"}),
 }
 REPLICA = Replica("1.here.default.1", '{"spec":{"volumeMode":"Filesystem"}}')
 BLOCK = ClaimStatus(name="data", volume=REPLICA.csi_id)
@@ -33,24 +38,29 @@ OUR_DIRECTORY = "1.here/shared/b"
 OTHER_VOLUME = "1.here.default.2"
 
 
-def pvc(*, bound: bool = False, mark: str = "", namespace: str = "shop", **spec: Any) -> dict[str, Any]:
+def pvc(*, bound: bool = False, mark: str = "", namespace: str = "shop", **spec: Any) -> PersistentVolumeClaim:
     defaults = {"storageClassName": "block", "volumeMode": "Filesystem", "accessModes": ["ReadWriteOnce"]}
     metadata = {"name": "data", "namespace": namespace, "uid": "uid", "labels": {"app": "db"}}
-    return {
+    manifest = {
         "metadata": metadata | {"annotations": {AWAITS_DATA: mark}},
         "spec": defaults
         | {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "pvc-uid" if bound else ""}
         | spec,
         "status": {"phase": "Bound" if bound else "Pending"},
     }
+    return from_manifest(PersistentVolumeClaim, manifest)
 
 
 def changed(entry: ClaimStatus, **fields: Any) -> ClaimStatus:
     return entry.model_copy(update=fields)
 
 
-def resource(**status: Any) -> dict[str, Any]:
-    return {"metadata": {"name": "shop"}, "spec": SPEC, "status": SiteStatus(**status).model_dump(by_alias=True)}
+def resource(**status: Any) -> CurveReplication:
+    return CurveReplication(ObjectMeta(name="shop"), spec=SPEC, status=SiteStatus(**status).model_dump(by_alias=True))
+
+
+def with_metadata(item: Any, **fields: Any) -> Any:
+    return structs.replace(item, metadata=structs.replace(item.metadata, **fields))
 
 
 def assess(
@@ -68,14 +78,14 @@ def assess(
         "here",
         {"block": "block", "fs": "fs"},
         claims={"data": claim} if claim else {},
-        sources={"data": {"driver": "fs" if "/" in handle else "block", "volumeHandle": handle}} if handle else {},
+        sources={"data": CsiSource("fs" if "/" in handle else "block", handle)} if handle else {},
         replicas={"data": data} if isinstance(data, Replica) else {},
         shared={"data": data} if isinstance(data, ClaimStatus) else {},
         classes=CLASSES,
         local_pools={"nvme"},
     )
     before = SiteStatus(role="" if is_new else role, claims=[last] if last else [])
-    return next(iter(claims.assess_claims(SPEC, observed, before, is_primary=role == "Primary")), None)
+    return next(iter(claims.assess_claims(resource().settings, observed, before, is_primary=role == "Primary")), None)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +137,8 @@ def test_reserved_data_goes_to_the_claim_of_a_promoted_site_or_of_a_drill() -> N
 )
 def test_selector_follows_the_rules_of_kubernetes(key: str, operator: str, values: list[str], expected: bool) -> None:
     selector = {"matchExpressions": [{"key": key, "operator": operator, "values": values}]}
-    assert claims.is_selected({"claims": {"namespace": "shop", "selector": selector}}, pvc()) == expected
+    spec = CurveReplication(spec={"claims": {"namespace": "shop", "selector": selector}}).settings
+    assert claims.is_selected(spec, pvc()) == expected
 
 
 @pytest.mark.parametrize(
@@ -160,7 +171,7 @@ def test_claim_with_other_data_is_a_conflict_even_after_a_promotion_that_ignored
 
 def test_data_leaves_the_replication_only_if_its_claim_is_deleted_at_the_primary() -> None:
     def with_volume(phase: str) -> Replica:
-        return replace(REPLICA, persistent_volume={"metadata": {"name": "pv"}, "status": {"phase": phase}})
+        return replace(REPLICA, persistent_volume=from_manifest(PersistentVolume, {"status": {"phase": phase}}))
 
     assert assess("Primary", with_volume("Released")) is None
     assert assess("Primary", OURS, last=changed(OURS, state="Bound")) is None
@@ -188,7 +199,7 @@ def test_other_site_controls_only_the_portable_fields_of_a_created_claim() -> No
     sent = json.loads(assess("Primary", None, handle=OTHER_VOLUME).manifest)
     sent["spec"]["volumeName"] = sent["metadata"]["name"] = sent["metadata"]["namespace"] = "victim"
     built = build_replicated_claim(json.dumps(sent), "data", "shop")
-    assert "victim" not in json.dumps(built) and built["spec"]["resources"] == pvc()["spec"]["resources"]
+    assert "victim" not in json.dumps(built) and built["spec"]["resources"] == {"requests": {"storage": "1Gi"}}
     with pytest.raises(InvalidArgument):
         build_replicated_claim("{}", "data", "shop")
 
@@ -339,7 +350,7 @@ def test_old_backup_is_final_only_if_this_site_has_not_served_the_claim(entry: C
 
 def test_claim_that_has_left_before_a_promotion_gets_an_empty_volume_only_on_request() -> None:
     observed = Observed("here", {}, retained={"data": "/copy"})
-    (entry,) = claims.assess_claims(SPEC, observed, SiteStatus(role="Standby"), is_primary=True)
+    (entry,) = claims.assess_claims(resource().settings, observed, SiteStatus(role="Standby"), is_primary=True)
     assert (entry.state, entry.message) == ("Missing", "")
     promoted = [resource(role="Primary", claims=[entry])]
     with pytest.raises(FailedPrecondition):
@@ -359,7 +370,7 @@ def test_retained_volume_is_offered_only_if_its_claim_was_not_deleted_at_the_pri
 def test_metric_follows_the_ready_condition_while_the_resource_exists() -> None:
     for ready, expected in ((["True"], 1), (["False"], 0), ([], None)):
         conditions = [{"conditions": [{"type": "Ready", "status": each}]} for each in ready]
-        controller._export_readiness([resource() | {"status": each} for each in conditions])
+        controller._export_readiness([structs.replace(resource(), status=each) for each in conditions])
         assert metrics.registry().get_sample_value("curve_csi_replication_ready", {"replication": "shop"}) == expected
 
 
@@ -377,7 +388,7 @@ def test_claim_waits_while_the_role_is_undecided_but_is_not_marked_as_awaiting_d
     initial_role: str, status: dict[str, Any], is_marked: bool
 ) -> None:
     with pytest.raises(FailedPrecondition) as caught:
-        claims.choose_source([resource(**status) | {"spec": SPEC | {"initialRole": initial_role}}], pvc())
+        claims.choose_source([structs.replace(resource(**status), spec=SPEC | {"initialRole": initial_role})], pvc())
     assert isinstance(caught.value, claims.RoleUndecided) != is_marked
 
 
@@ -391,7 +402,9 @@ def test_standby_that_has_lost_a_volume_of_its_last_point_refuses_in_time(fields
 
 def test_claim_that_is_created_during_a_refused_demotion_gets_an_ordinary_volume() -> None:
     before = SiteStatus(role="Primary", request=Request(id="1", action="Demote"))
-    entries = claims.assess_claims(SPEC, Observed("here", {}, claims={"data": pvc()}), before, is_primary=True)
+    entries = claims.assess_claims(
+        resource().settings, Observed("here", {}, claims={"data": pvc()}), before, is_primary=True
+    )
     refused = resource(role="Primary", claims=entries, request=Request(id="1", action="Demote", state="Failed"))
     assert claims.choose_source([refused], pvc()) is None
 
@@ -418,15 +431,14 @@ def test_resource_cannot_use_the_replication_of_another_installation_or_namespac
     labels = {resources.INSTALLATION_LABEL: "lost", resources.NAMESPACE_LABEL: "shop"}
     with pytest.raises(FailedPrecondition, match="take-over=lost"):
         resources.check_owner(resource(), labels, "ours")
-    successor = resource() | {"metadata": {"name": "shop", "annotations": {"csi.curve.io/take-over": "lost"}}}
+    successor = with_metadata(resource(), annotations={"csi.curve.io/take-over": "lost"})
     resources.check_owner(successor, labels, "ours")
     with pytest.raises(FailedPrecondition, match="volumes of the namespace shop"):
-        resources.check_owner(successor | {"spec": {"claims": {"namespace": "other"}}}, labels, "ours")
+        resources.check_owner(structs.replace(successor, spec={"claims": {"namespace": "other"}}), labels, "ours")
 
 
 def test_abandoned_move_waits_for_a_shared_claim_that_is_being_deleted_and_then_restores_it() -> None:
-    claim = pvc(bound=True)
-    claim["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    claim = with_metadata(pvc(bound=True), deletion_timestamp="2026-01-01T00:00:00Z")
     entry = assess("Standby", OURS, claim, OUR_DIRECTORY)
     request = Request(id="1", action="Promote", force=True, state="Preparing")
     assert requests.decide(request, SUCCESSOR, [entry], {}, 0)[0] == "wait"
@@ -453,8 +465,7 @@ def test_request_that_an_outage_has_held_up_expires_unless_it_has_begun(
 
 def test_created_claim_has_only_the_annotations_by_which_helm_and_cloudnativepg_adopt_it() -> None:
     kept = {"cnpg.io/nodeSerial": "1", "cnpg.io/pvcStatus": "ready", "meta.helm.sh/release-name": "db"}
-    claim = pvc(bound=True)
-    claim["metadata"]["annotations"] |= kept
+    claim = with_metadata(pvc(bound=True), annotations=kept | {AWAITS_DATA: ""})
     sent = json.loads(assess("Primary", None, claim, OTHER_VOLUME).manifest)
     sent["metadata"]["annotations"][AWAITS_DATA] = "false"
     built = build_replicated_claim(json.dumps(sent), "data", "copy")
@@ -478,11 +489,11 @@ def next_status(before: SiteStatus, role: str, volume: str) -> SiteStatus:
         "here",
         {"block": "block", "fs": "fs"},
         claims={"data": pvc(bound=True)},
-        sources={"data": {"driver": "block", "volumeHandle": REPLICA.csi_id}},
+        sources={"data": CsiSource("block", REPLICA.csi_id)},
         replicas={"data": Replica(volume)},
         retained=retained,
     )
-    entries = claims.assess_claims(SPEC, observed, before, is_primary=role == "Primary")
+    entries = claims.assess_claims(resource().settings, observed, before, is_primary=role == "Primary")
     return SiteStatus(role=role, phase="Replicating", claims=entries, retained=list(retained.values()))
 
 

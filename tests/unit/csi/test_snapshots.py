@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -17,10 +16,15 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.status_codes import for_caller
 from curve_csi.snapshots import claims, handles, parameters
 from curve_csi.spec.validation import MAX_ID_LENGTH
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.snapshots import VolumeSnapshot
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import CLAIM_LABEL, NAMESPACE_UID_LABEL
 from curve_storage.units import GiB
+from tests.support.fake_api_server import FakeApiServer
 
 CLUSTER = "c" * 32
 
@@ -77,18 +81,16 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     snapshot = {
-        "metadata": {"uid": "new"},
+        "metadata": {"name": "a", "namespace": "a", "uid": "new"},
         "spec": {"source": {"persistentVolumeClaimName": "db"}},
         "status": {"readyToUse": False},
     }
 
-    async def read(path: str) -> object:
-        if path == "/api/v1/namespaces/a":
-            return {"metadata": {"uid": "first"}}
-        return snapshot if "/volumesnapshots/" in path else {"metadata": {"name": "db", "namespace": "a"}, "spec": {}}
-
-    monkeypatch.setattr(claims.credentials, "in_cluster_or_kubeconfig", lambda: None)
-    monkeypatch.setattr(claims, "RestClient", lambda *_, **__: SimpleNamespace(read=read))
+    api = FakeApiServer()
+    api.add(VolumeSnapshot, snapshot)
+    api.add(Namespace, {"metadata": {"name": "a", "uid": "first"}})
+    api.add(PersistentVolumeClaim, {"metadata": {"name": "db", "namespace": "a"}})
+    monkeypatch.setattr(claims, "_connect", lambda: KubeClient(api))
     request = {f"csi.storage.k8s.io/volumesnapshot/{key}": "a" for key in ("namespace", "name")}
     request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-old"
     with pytest.raises(FailedPrecondition, match="a/a was deleted"):

@@ -7,7 +7,6 @@ import socket
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from aiohttp import test_utils, web
@@ -17,9 +16,13 @@ from curve_csi.kube import node_certificate
 from curve_csi.kube.nodes import KubernetesNodes
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube import rest as client
+from curve_kube import direct
+from curve_kube.client import KubeClient
 from curve_kube.credentials import from_service_account
+from curve_kube.direct import DirectConnection
+from curve_kube.objects.core import Node
 from curve_operator.pki import authority
+from curve_storage.aio import repeat
 from curve_storage.clock import SystemClock
 from curve_storage.errors import (
     Aborted,
@@ -36,14 +39,16 @@ from tests.support.service_account import after_a_minute, serving_context, witho
 
 async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Service keeps routing to a lost API server for a while, and a new connection may reach another one."""
-    monkeypatch.setattr(client, "CONNECT_TIMEOUT", 0.05)
+    monkeypatch.setattr(direct, "CONNECT_TIMEOUT", 0.05)
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
     (tmp_path / "token").write_text("token")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        api = client.RestClient(from_service_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
+        api = KubeClient(
+            DirectConnection(from_service_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
+        )
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
-                await anext(api.watch("/api/v1/pods", {}, 60))
+                await anext(api.watch(Node, seconds=60))
 
 
 async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,28 +56,28 @@ async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, mo
     (tmp_path / "token").write_text("first")
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path == "/silent":
+        if request.path.endswith("/silent"):
             await asyncio.Event().wait()
         assert request.transport is not None
         seen = {"port": request.transport.get_extra_info("peername")[1], "as": request.headers["Authorization"]}
-        return web.json_response(seen, status=int(request.path[1:]))
+        return web.json_response(seen, status=int(request.path.rpartition("/")[2]))
 
     server = test_utils.RawTestServer(answer)
     await server.start_server(ssl=context)
     async with server, asyncio.timeout(30):
-        api = client.RestClient(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
-        first = await api.get("/200") or {}
+        api = KubeClient(DirectConnection(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path)))
+        first = await api.get_manifest(Node, "200") or {}
         (tmp_path / "token").write_text("renewed")
         after_a_minute(monkeypatch)
-        assert await api.get("/200") == {**first, "as": "bearer renewed"}
-        assert await api.get("/404") is None
+        assert await api.get_manifest(Node, "200") == {**first, "as": "bearer renewed"}
+        assert await api.get_manifest(Node, "404") is None
         with pytest.raises(PermissionDenied):
-            await api.get("/403")
+            await api.get_manifest(Node, "403")
         await api.close()
-        monkeypatch.setattr(client, "READ_TIMEOUT", 0.05)
+        monkeypatch.setattr(direct, "READ_TIMEOUT", 0.05)
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
-                await api.get("/silent")
+                await api.get_manifest(Node, "silent")
         await api.close()
 
 
@@ -86,18 +91,18 @@ async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) ->
     current = (tmp_path / "ca.crt").read_bytes()
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("previous", datetime.now(UTC)).bundle())
     async with server, asyncio.timeout(30):
-        api = client.RestClient(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        api = KubeClient(DirectConnection(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path)))
         with pytest.raises(Unavailable, match="certificate"):
-            await api.get("/node")
+            await api.get_manifest(Node, "node")
         (tmp_path / "ca.crt").write_bytes(current)
-        assert await api.get("/node") == {"ok": True}
+        assert await api.get_manifest(Node, "node") == {"ok": True}
         await api.close()
 
 
 async def test_missing_token_fails_the_request_as_unavailable(tmp_path: Path) -> None:
-    api = client.RestClient(from_service_account("https://127.0.0.1:1", tmp_path))
+    api = KubeClient(DirectConnection(from_service_account("https://127.0.0.1:1", tmp_path)))
     with pytest.raises(Unavailable, match="token"):
-        await api.get("/node")
+        await api.get_manifest(Node, "node")
 
 
 async def test_most_recently_used_connection_is_reused_first() -> None:
@@ -105,15 +110,15 @@ async def test_most_recently_used_connection_is_reused_first() -> None:
     together = asyncio.Barrier(4)
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path == "/burst":
+        if request.path.endswith("/burst"):
             await together.wait()
         assert request.transport is not None
         return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port))
-        burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
-        first, second = await api.get("/one"), await api.get("/one")
+        api = KubeClient(DirectConnection(without_tls(server.port)))
+        burst = await asyncio.gather(*(api.get_manifest(Node, "burst") for _ in range(4)))
+        first, second = await api.get_manifest(Node, "one"), await api.get_manifest(Node, "one")
         await api.close()
     assert first == second and first in burst
 
@@ -133,48 +138,30 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
         return web.json_response({})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port))
+        api = KubeClient(DirectConnection(without_tls(server.port)))
         objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
         await objects.close()
     assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
 
 
-async def test_list_is_read_in_pages() -> None:
-    objects = list(range(2 * client.PAGE_SIZE + 1))
-    sizes = []
-
-    async def answer(request: web.BaseRequest) -> web.Response:
-        assert request.query["labelSelector"] == "a"
-        start = int(request.query.get("continue", 0))
-        end = start + int(request.query.get("limit", len(objects)))
-        sizes.append(len(objects[start:end]))
-        metadata = {"continue": str(end)} if end < len(objects) else {}
-        return web.json_response({"items": objects[start:end], "metadata": metadata})
-
-    async with test_utils.RawTestServer(answer) as server:
-        api = client.RestClient(without_tls(server.port), short_lived=True)
-        assert await api.items("/api/v1/persistentvolumes", labelSelector="a") == objects
-    assert max(sizes) == client.PAGE_SIZE
-
-
 @pytest.mark.parametrize("size", [600_000, 5_000_000])
 async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
-        response = web.json_response({"text": "x" * size if request.path == "/large" else ""})
+        response = web.json_response({"text": "x" * size if request.path.endswith("/large") else ""})
         # The API server compresses large responses too.
         response.enable_compression()
         return response
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port))
+        api = KubeClient(DirectConnection(without_tls(server.port)))
         loop = asyncio.get_running_loop()
-        await api.get("/large")
+        await api.get_manifest(Node, "large")
         now = loop.time
-        monkeypatch.setattr(loop, "time", lambda: now() + client.READ_TIMEOUT + 1)
+        monkeypatch.setattr(loop, "time", lambda: now() + direct.READ_TIMEOUT + 1)
         await asyncio.sleep(0.01)
         try:
-            assert await api.get("/small") == {"text": ""}
+            assert await api.get_manifest(Node, "small") == {"text": ""}
         finally:
             await api.close()
 
@@ -199,8 +186,8 @@ async def test_reads_creates_and_watches_map_http_status_to_same_error(
         return web.json_response({"message": "refused", "reason": reason}, status=status)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port), short_lived=seldom)
-        for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
+        api = KubeClient(DirectConnection(without_tls(server.port), short_lived=seldom))
+        for call in (api.require(Node, "one"), api.create(Node, {}), anext(api.watch(Node, seconds=1))):
             with pytest.raises(kind, match="refused"):
                 await call
         await api.close()
@@ -222,10 +209,10 @@ async def test_change_with_unknown_outcome_is_not_repeated(method: str, failure:
         return web.Response(status=503, headers={"Retry-After": "0"})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port))
-        await api.read("/open")
+        api = KubeClient(DirectConnection(without_tls(server.port)), slow_timeout=0.5)
+        await api.require(Node, "open")
         with pytest.raises(Unavailable):
-            await api.call(method, "/some", {"a": 1}, read_timeout=0.5)
+            await (api.create(Node, {"a": 1}) if method == "POST" else api.patch(Node, "some", "", {"a": 1}))
         await api.close()
     assert received == ["GET", method]
 
@@ -238,7 +225,7 @@ async def test_event_that_another_replica_has_recorded_is_not_sent_again() -> No
         return web.json_response({"reason": "AlreadyExists"}, status=409)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port), short_lived=True)
+        api = KubeClient(DirectConnection(without_tls(server.port), short_lived=True))
         objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         for _ in range(2):
             await objects.record_event("n0", "Reason", "message")
@@ -252,7 +239,7 @@ async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
         return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        nodes = KubernetesNodes(client.RestClient(without_tls(server.port)))
+        nodes = KubernetesNodes(KubeClient(DirectConnection(without_tls(server.port))))
         assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
         for words in ("403.*get on nodes", "401", "503"):
             with pytest.raises(Unavailable, match=words):
@@ -270,14 +257,15 @@ async def test_only_signer_denial_causes_long_backoff(
         denied = {"metadata": {"name": "r"}, "status": {"conditions": [{"type": "Denied"}]}}
         return web.json_response(denied, status=status)
 
-    async def sleep(seconds: float) -> None:
-        pauses.extend([seconds] if seconds >= 0.5 else [])
+    async def pause(seconds: float, wake: None) -> None:
+        pauses.append(seconds)
         if len(pauses) == 6:
             raise StopAsyncIteration
 
-    monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(repeat, "_pause", pause)
+    monkeypatch.setattr(node_certificate, "_INITIAL_POLL_DELAY", 0)
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.RestClient(without_tls(server.port), short_lived=True)
+        api = KubeClient(DirectConnection(without_tls(server.port), short_lived=True))
         plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
         monkeypatch.setattr(
             plugin, "renew_if_needed", lambda: plugin._request_certificate(ec.generate_private_key(ec.SECP256R1()))

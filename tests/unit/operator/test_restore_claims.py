@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from curve_csi.snapshots import claims, handles
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import claim_backups, restore
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import InvalidArgument, NotFound
@@ -32,7 +34,7 @@ def backup(claim: str, second: int, *, uid: str = "uid", **fields: Any) -> dict[
         },
     }
     defaults = {"state": pb.STATE_DONE, "size": 3 * GiB, "cluster_id": "c", "volume_path": f"/{claim}", "name": "n"}
-    labels = {**claims.labels_of(manifest), NAMESPACE_UID_LABEL: uid}
+    labels = {**claims.labels_of(from_manifest(PersistentVolumeClaim, manifest)), NAMESPACE_UID_LABEL: uid}
     fields = {"id": f"{namespace}-{name}{second}", "created_ms": second * 1000 + 500, **defaults, **fields}
     return message_to_dict(pb.Backup(labels=labels, **fields))
 

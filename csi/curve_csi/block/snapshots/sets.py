@@ -13,6 +13,7 @@ from curve_csi.block import volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.snapshots import claims
 from curve_csi.spec.labels import CREATOR_LABEL
+from curve_kube.objects.meta import ObjectMeta
 from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.proto import mds_pb2 as mds
@@ -42,8 +43,8 @@ async def take_with_set(
         snapshot = await claims.read_volume_snapshot(parameters)
     except NotFound:
         snapshot = None
-    metadata = snapshot["metadata"] if snapshot else {}
-    key, _, size = (metadata.get("annotations") or {}).get(SET_ANNOTATION, "").rpartition("/")
+    metadata = snapshot.metadata if snapshot else ObjectMeta()
+    key, _, size = metadata.annotations.get(SET_ANNOTATION, "").rpartition("/")
     if size not in map(str, range(2, MAX_SET_SIZE + 1)):
         backend.barrier.leave(name)
         return False
@@ -51,7 +52,7 @@ async def take_with_set(
     listed = await backend.client.snapshots.List(pb.ListRequest(volume=reference, name=name), timeout=MDS_TIMEOUT)
     if not listed.snapshots:
         take = partial(_take, backend, for_backup)
-        await backend.barrier.join((metadata["namespace"], key, for_backup), int(size), name, source, take)
+        await backend.barrier.join((metadata.namespace, key, for_backup), int(size), name, source, take)
     return True
 
 
