@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.formats import clusters, declarations, kubernetes, messages, node_files, records
+from tests.formats import clusters, control_protocol, declarations, kubernetes, messages, node_files, records
 from tests.formats.sample import Sample
 
 DIRECTORY = Path(__file__).with_name("samples")
 SAMPLES: dict[str, Sample] = {
-    each.file_name: each for module in (clusters, kubernetes, messages, node_files) for each in module.SAMPLES
+    each.file_name: each
+    for module in (clusters, control_protocol, kubernetes, messages, node_files)
+    for each in module.SAMPLES
 }
 
 

@@ -10,6 +10,8 @@ import socket
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
+
 from curve_csi.block import blank_check
 from curve_csi.block.trim_schedule import TrimSchedule
 from curve_operator.disk_setup import main as disk_setup
@@ -30,6 +32,9 @@ from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.mount_state import MountState
 from curve_storage.volumehost.ipc import packet
 from curve_storage.volumehost.ipc.client import KeeperClient
+from curve_storage.volumehost.ipc.messages import (
+    KeeperEntry,
+)
 from curve_storage.volumehost.keeper import Keeper
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.worker import saved_requests
@@ -151,11 +156,11 @@ class KeeperProtocol(Sample):
         with packet.listen(str(client.path)) as listener, open(os.devnull) as device:
             serving = asyncio.create_task(serve(listener))
             name = keeper_key(7)
-            await client.store(name, {"facts": self._SESSION.as_dict()}, device.fileno())
+            await client.store(name, msgspec.to_builtins(KeeperEntry(self._SESSION)), device.fileno())
             assert list(await client.names()) == [name]
             descriptor, blob = await client.get(name)
             os.close(descriptor)
-            assert SessionParameters.from_dict(blob["facts"]) == self._SESSION
+            assert msgspec.convert(blob, KeeperEntry).facts == self._SESSION
             assert await client.delete(name)
             serving.cancel()
             await asyncio.wait([serving])

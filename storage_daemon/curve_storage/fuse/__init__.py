@@ -11,5 +11,5 @@ after a crash or an upgrade, and ask the kernel to resend the requests that were
 - `dispatch`: decoding of requests and encoding of replies.
 - `session`: the read loop, replies, notifications and takeover.
 - `threads`: the scheduling state of the threads that send requests.
-- `statistics`: request counters and latencies.
+- `statistics`, `summary`: request counters and latencies, and the copies of them that are reported.
 """

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from typing import Any
+
+import msgspec
 
 from curve_storage.fuse import abi
 from curve_storage.units import KiB, MiB
@@ -28,9 +27,10 @@ _MAX_BACKGROUND = 512
 _CONGESTION_THRESHOLD = 384
 
 
-@dataclass(frozen=True, slots=True)
-class SessionParameters:
+class SessionParameters(msgspec.Struct, frozen=True):
     """The parameters that INIT negotiated. They stay fixed for the lifetime of the connection.
+
+    They pass from each data process to the next, which may belong to another version. See `volumehost.ipc.messages`.
 
     Attributes:
         minor: The minor protocol version.
@@ -46,13 +46,6 @@ class SessionParameters:
     def supports_resend(self) -> bool:
         """Whether the kernel can resend unanswered requests to a process that takes over."""
         return bool(self.flags & abi.Init.HAS_RESEND)
-
-    def as_dict(self) -> dict[str, int]:
-        return asdict(self)
-
-    @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> SessionParameters:
-        return cls(minor=int(data["minor"]), flags=int(data["flags"]), max_write=int(data["max_write"]))
 
 
 def negotiate(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from curve_storage.telemetry.latencies import Latencies
 
 
@@ -24,9 +22,6 @@ class RequestStatistics(Latencies):
     @property
     def total(self) -> int:
         return sum(self.counts)
-
-    def as_dict(self) -> dict[str, Any]:
-        return {"counts": list(self.counts), "seconds": self.seconds, "bytes": self.bytes}
 
 
 class SessionStatistics:
@@ -50,12 +45,3 @@ class SessionStatistics:
         self.by_opcode: dict[int, int] = {}
         self.errors = 0
         self.resent = 0
-
-    def as_dict(self) -> dict[str, Any]:
-        return {
-            "reads": self.reads.as_dict(),
-            "writes": self.writes.as_dict(),
-            "others": self.others.as_dict(),
-            "errors": self.errors,
-            "resent": self.resent,
-        }

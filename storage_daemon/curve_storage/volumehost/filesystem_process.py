@@ -9,7 +9,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -24,6 +25,12 @@ from curve_storage.system import allocator, mountinfo
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.fs.mount_state import FINISHED
+from curve_storage.volumehost.ipc.messages import (
+    Operation,
+    Prepare,
+    Report,
+    WithheldReply,
+)
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
 from curve_storage.volumehost.worker.lifecycle import Worker
@@ -151,26 +158,28 @@ class FilesystemProcess(Worker):
         if self._cluster is not None:
             await self._cluster.close()
 
-    async def _handle(self, message: dict[str, Any]) -> Reply:
+    async def _handle(self, operation: Operation) -> Reply:
         # A successor on standby does not fence this process, so there are no errors to withhold.
-        if message.get("op") == "prepare":
-            return {"withheld": 0}, []
-        return await super()._handle(message)
+        if isinstance(operation, Prepare):
+            return Reply(WithheldReply(0))
+        return await super()._handle(operation)
 
-    def _report(self) -> dict[str, Any]:
-        mount = self._mount
-        lost = self._lost or (mount.lost if mount is not None else None)
-        by_opcode = self._session.statistics.by_opcode if self._session is not None else {}
-        return {
-            **super()._report(),
-            "stalled": mount.stall.reason() if mount is not None else self._stall_reason,
-            # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
-            "oldest": 0.0,
-            "lost": str(lost or ""),
-            "operations": {Opcode(opcode).name.lower(): count for opcode, count in by_opcode.items()},
-            "directories": self._requests.directories.report() if self._requests is not None else {},
-            **(mount.statistics() if mount is not None else {}),
-        }
+    def _report(self) -> Report:
+        report = super()._report()
+        # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
+        report.oldest = 0.0
+        report.lost = str(self._lost or "")
+        if self._session is not None:
+            by_opcode = self._session.statistics.by_opcode
+            report.operations = {Opcode(opcode).name.lower(): count for opcode, count in by_opcode.items()}
+        if self._requests is not None:
+            report.directories = self._requests.directories.report()
+        if (mount := self._mount) is None:
+            return report
+        report.stalled = mount.stall.reason()
+        report.lost = str(self._lost or mount.lost or "")
+        # A report has all the fields of a `MountSummary`.
+        return msgspec.structs.replace(report, **msgspec.structs.asdict(mount.summarize()))
 
 
 def main() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
+from curve_storage.fuse.summary import SessionSummary
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.telemetry import claims, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector, ScrapedMetric
@@ -132,26 +132,26 @@ def anonymous_memory(pid: int) -> int:
 
 
 def _sample_requests(
-    seconds: ScrapedMetric, size: ScrapedMetric, statistics: dict[str, Any], *labels: object
+    seconds: ScrapedMetric, size: ScrapedMetric, statistics: SessionSummary, *labels: object
 ) -> Iterator[Sample]:
-    """Yield the latencies and the transferred bytes in the result of `SessionStatistics.as_dict`."""
-    for key, operation in (("reads", "read"), ("writes", "write"), ("others", "other")):
-        if found := statistics.get(key):
-            yield seconds.distribution(found["counts"], found["seconds"], *labels, operation)
+    """Yield the latencies of each kind of request that was reported, and the bytes of reads and writes."""
+    for operation, requests in (("read", statistics.reads), ("write", statistics.writes), ("other", statistics.others)):
+        if requests.counts:
+            yield seconds.distribution(requests.counts, requests.seconds, *labels, operation)
             if operation != "other":
-                yield size.sample(found["bytes"], *labels, operation)
+                yield size.sample(requests.bytes, *labels, operation)
 
 
 def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
     report = attachment.report
     labels = attachment.volume_id, attachment.path, *attachment.claim
-    statistics = report.get("statistics") or {}
+    statistics = report.statistics or SessionSummary()
     yield from _sample_requests(_SECONDS, _BYTES, statistics, *labels)
-    yield _THROTTLED.sample(report.get("throttled", 0.0), *labels)
-    yield _ERRORS.sample(statistics.get("errors", 0), *labels)
-    yield _RESENT.sample(statistics.get("resent", 0), *labels)
-    yield _INFLIGHT.sample(report.get("inflight", 0), *labels)
-    yield _OLDEST.sample(report.get("oldest", 0.0), *labels)
+    yield _THROTTLED.sample(report.throttled, *labels)
+    yield _ERRORS.sample(statistics.errors, *labels)
+    yield _RESENT.sample(statistics.resent, *labels)
+    yield _INFLIGHT.sample(report.inflight, *labels)
+    yield _OLDEST.sample(report.oldest, *labels)
     yield _TAKEOVERS.sample(attachment.state.takeovers, *labels)
     if usage := attachment.filesystem_usage:
         yield _USED_BYTES.sample(usage.used_bytes, *labels)
@@ -159,7 +159,7 @@ def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
         yield _USED_INODES.sample(usage.used_inodes, *labels)
         yield _AVAILABLE_INODES.sample(usage.available_inodes, *labels)
     if attachment.state.shared:
-        yield _OWNER.sample(report.get("owner", False), *labels)
+        yield _OWNER.sample(report.owner, *labels)
     present, _ = attachment.condition()
     yield from (_CONDITION.sample(each is present, *labels, each.value) for each in Health)
 
@@ -167,32 +167,33 @@ def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
 def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     report = mount.report
     labels = (mount.state.filesystem, mount.state.name)
-    statistics = report.get("statistics") or {}
+    statistics = report.statistics or SessionSummary()
     yield from _sample_requests(_FS_SECONDS, _FS_BYTES, statistics, *labels)
-    yield _FS_ERRORS.sample(statistics.get("errors", 0), *labels)
-    yield _FS_INFLIGHT.sample(report.get("inflight", 0), *labels)
+    yield _FS_ERRORS.sample(statistics.errors, *labels)
+    yield _FS_INFLIGHT.sample(report.inflight, *labels)
     present, _ = mount.condition()
     yield from (
         _FS_CONDITION.sample(each is present, *labels, each.value) for each in Health if each is not Health.BROKEN
     )
-    for operation, count in report.get("operations", {}).items():
+    for operation, count in report.operations.items():
         yield _FS_OPERATIONS.sample(count, *labels, operation)
-    if cache := report.get("cache"):
-        yield _CACHE_BYTES.sample(cache["used"], *labels)
-        yield _CACHE_HITS.sample(cache["hits"], *labels)
-        yield _CACHE_MISSES.sample(cache["misses"], *labels)
-    if metadata_cache := report.get("metadata_cache"):
-        yield _METADATA_HITS.sample(metadata_cache["hits"], *labels)
-        yield _METADATA_MISSES.sample(metadata_cache["misses"], *labels)
-    yield _DELEGATED_LOCKS.sample(report.get("delegated_lock_requests", 0), *labels)
-    if unsent := report.get("unsent"):
-        yield _UNSENT_BYTES.sample(unsent["bytes"], *labels)
-        yield _UNSENT_AGE.sample(unsent["age"], *labels)
-    for store_id, store in report.get("stores", {}).items():
-        yield from _sample_requests(_STORE_SECONDS, _STORE_BYTES, store | {"others": None}, *labels, store_id)
-        yield _STORE_ERRORS.sample(store["errors"], *labels, store_id)
-    for store_id, direct in report.get("direct", {}).items():
-        yield _DIRECT_BYTES.sample(direct["bytes"], *labels, store_id)
-        yield _DIRECT_FALLBACKS.sample(direct["fallbacks"], *labels, store_id)
-    for name, directory in report.get("directories", {}).items():
-        yield from _sample_requests(_CLAIM_SECONDS, _CLAIM_BYTES, directory, *labels, name, *directory["claim"])
+    if cache := report.cache:
+        yield _CACHE_BYTES.sample(cache.used, *labels)
+        yield _CACHE_HITS.sample(cache.hits, *labels)
+        yield _CACHE_MISSES.sample(cache.misses, *labels)
+    if metadata_cache := report.metadata_cache:
+        yield _METADATA_HITS.sample(metadata_cache.hits, *labels)
+        yield _METADATA_MISSES.sample(metadata_cache.misses, *labels)
+    yield _DELEGATED_LOCKS.sample(report.delegated_lock_requests, *labels)
+    if unsent := report.unsent:
+        yield _UNSENT_BYTES.sample(unsent.bytes, *labels)
+        yield _UNSENT_AGE.sample(unsent.age, *labels)
+    for store_id, store in report.stores.items():
+        reads_and_writes = SessionSummary(reads=store.reads, writes=store.writes)
+        yield from _sample_requests(_STORE_SECONDS, _STORE_BYTES, reads_and_writes, *labels, store_id)
+        yield _STORE_ERRORS.sample(store.errors, *labels, store_id)
+    for store_id, direct in report.direct.items():
+        yield _DIRECT_BYTES.sample(direct.bytes, *labels, store_id)
+        yield _DIRECT_FALLBACKS.sample(direct.fallbacks, *labels, store_id)
+    for name, directory in report.directories.items():
+        yield from _sample_requests(_CLAIM_SECONDS, _CLAIM_BYTES, directory, *labels, name, *directory.claim)

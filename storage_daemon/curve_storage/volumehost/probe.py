@@ -1,7 +1,8 @@
 """Make file system calls that may hang in a helper process, so that a hung mount never blocks the volume host.
 
-The helper is `python -m curve_storage.volumehost.probe OPERATION PATH`. It prints one JSON object, which describes
-the error and is empty on success.
+The helper is `python -m curve_storage.volumehost.probe OPERATION PATH`. It prints one JSON object, which is empty on
+success and otherwise has the `ErrorDetails`. Those are imported only for a failure, because I/O may be waiting for the
+helper to start.
 """
 
 from __future__ import annotations
@@ -13,11 +14,9 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Internal, NotFound
 from curve_storage.fuse import mount
-from curve_storage.volumehost.ipc.client import decode_error, encode_error
 
 
 async def probe(operation: str, path: Path, *, deadline: float) -> None:
@@ -52,8 +51,24 @@ async def probe(operation: str, path: Path, *, deadline: float) -> None:
         reply = json.loads(out)
     except ValueError as error:
         raise Internal(f"the {operation} helper failed with status {helper.returncode}", where=str(path)) from error
-    if "code" in reply:
-        raise decode_error(reply)
+    if reply:
+        raise _decode_error(reply)
+
+
+def _encode_error(error: CurveError) -> object:
+    import msgspec
+
+    from curve_storage.volumehost.ipc.error_details import ErrorDetails
+
+    return msgspec.to_builtins(ErrorDetails.of(error))
+
+
+def _decode_error(reply: object) -> CurveError:
+    import msgspec
+
+    from curve_storage.volumehost.ipc.error_details import ErrorDetails
+
+    return msgspec.convert(reply, ErrorDetails).to_error()
 
 
 def perform(operation: str, path: Path) -> None:
@@ -84,16 +99,16 @@ def _try_write(path: Path) -> None:
 def main() -> None:
     operation = sys.argv[1]
     path = Path(sys.argv[2])
-    reply: dict[str, Any] = {}
+    failure: CurveError | None = None
     try:
         perform(operation, path)
     except FileNotFoundError:
-        reply = encode_error(NotFound("no such file or directory", where=str(path)))
+        failure = NotFound("no such file or directory", where=str(path))
     except OSError as error:
-        reply = encode_error(Internal(f"{operation} failed: {error.strerror}", where=str(path)))
+        failure = Internal(f"{operation} failed: {error.strerror}", where=str(path))
     except CurveError as error:
-        reply = encode_error(error)
-    print(json.dumps(reply))
+        failure = error
+    print(json.dumps({} if failure is None else _encode_error(failure)))
 
 
 if __name__ == "__main__":

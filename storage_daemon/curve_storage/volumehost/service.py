@@ -42,7 +42,7 @@ def _describe_mount(mount: FileMount) -> pb.Mount:
         read_only=state.read_only,
         pid=process.pid if process is not None and process.alive else 0,
         takeovers=state.takeovers,
-        version=str(mount.report.get("version", "")),
+        version=mount.report.version,
         health=_HEALTH[condition],
         message=message,
     )
@@ -136,10 +136,10 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             size=state.size,
             pid=process.pid if process is not None and process.alive else 0,
             takeovers=state.takeovers,
-            version=str(report.get("version", "")),
+            version=report.version,
             health=_HEALTH[condition],
             message=message,
-            warnings=report.get("unprotected", ()),
+            warnings=report.unprotected,
         )
         if state.backend is Backend.NBD:
             described.nbd_socket = str(attachment.nbd_socket)

@@ -11,10 +11,19 @@ from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
 from curve_storage.telemetry import claims, logs
+from curve_storage.volumehost.ipc.messages import (
+    Acquire,
+    Done,
+    Operation,
+    Report,
+    Resize,
+    SizeReply,
+    WorkerStage,
+)
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.state import StateStore
 from curve_storage.volumehost.worker import lifecycle
-from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, Worker, WorkerStage
+from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, RequestSource, Worker
 from curve_storage.volumehost.worker.memory_protection import protect_from_memory_pressure
 
 if TYPE_CHECKING:
@@ -159,13 +168,15 @@ class VolumeProcess(Worker):
         if self._cluster is not None:
             await self._cluster.close()
 
-    async def _handle(self, message: dict[str, Any]) -> Reply:
-        if message.get("op") == "resize":
-            return {"size": await self._resize()}, []
-        if message.get("op") == "acquire":
-            await self._acquire()
-            return {}, []
-        return await super()._handle(message)
+    async def _handle(self, operation: Operation) -> Reply:
+        match operation:
+            case Resize():
+                return Reply(SizeReply(await self._resize()))
+            case Acquire():
+                await self._acquire()
+                return Reply(Done())
+            case _:
+                return await super()._handle(operation)
 
     async def _acquire(self) -> None:
         if isinstance(self._device, FencedDevice):
@@ -192,25 +203,27 @@ class VolumeProcess(Worker):
             self._invalidate()
         return size
 
-    def _report(self) -> dict[str, Any]:
-        device = self._device
-        nbd = self._nbd
-        labels = getattr(device, "labels", None)
-        return {
-            **super()._report(),
-            **lifecycle.io_statistics(self._session or nbd),
-            # The block client learns of a rename when it renews its session. A fenced device has no path.
-            "path": getattr(device, "path", ""),
-            "claim": claims.claim_of(labels) if labels is not None else None,
-            "properties": getattr(device, "properties", None),
-            "throttled": getattr(device, "throttled_seconds", 0.0),
-            "size": device.size if device is not None else self._arguments.size,
-            "stalled": device.stall_reason() if device is not None else self._stall_reason,
-            "fenced": isinstance(device, FencedDevice),
-            "owner": self._shared is not None and self._shared.is_owner,
-            "connections": nbd.connections if nbd is not None else 0,
-            "unprotected": self._protection_warnings,
-        }
+    def _request_source(self) -> RequestSource | None:
+        return self._session or self._nbd
+
+    def _report(self) -> Report:
+        report = super()._report()
+        report.size = self._arguments.size
+        report.owner = self._shared is not None and self._shared.is_owner
+        report.connections = self._nbd.connections if self._nbd is not None else 0
+        report.unprotected = self._protection_warnings
+        if (device := self._device) is None:
+            return report
+        report.size = device.size
+        report.stalled = device.stall_reason()
+        report.fenced = isinstance(device, FencedDevice)
+        # A fenced device lacks these attributes. The block client learns of a rename when it renews its session.
+        report.path = getattr(device, "path", "")
+        report.properties = getattr(device, "properties", None)
+        report.throttled = getattr(device, "throttled_seconds", 0.0)
+        if (labels := getattr(device, "labels", None)) is not None:
+            report.claim = claims.claim_of(labels)
+        return report
 
 
 def parse_arguments(argv: list[str]) -> argparse.Namespace:

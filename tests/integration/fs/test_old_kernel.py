@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
+import msgspec
 import pytest
 
 from curve_csi.block.backend import BlockBackend
@@ -31,6 +31,10 @@ from curve_storage.playground.processes import identity, is_alive
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB
 from curve_storage.volumehost.ipc import client
+from curve_storage.volumehost.ipc.messages import (
+    Ping,
+    Report,
+)
 from curve_storage.volumehost.state import list_control_sockets
 from tests.integration.fs.cluster import METASERVERS, TIMEOUT, FsPlayground, MountedFilesystem, until
 
@@ -229,13 +233,14 @@ def test_upgrade_of_a_volume_fails_no_request_that_its_limit_delays(files: FsPla
             request = csi.ControllerModifyVolumeRequest(volume_id=volume.volume_id, mutable_parameters={"iops": iops})
             controller("ControllerModifyVolume", request)
 
-        def report() -> Any:
+        def report() -> Report:
             (control,) = list_control_sockets(files.playground.layout().host_root / "volumes" / str(attached.volume_id))
-            return asyncio.run(client.request(control, {"op": "ping"}, timeout=TIMEOUT))[0]
+            reply, _ = asyncio.run(client.request(control, msgspec.to_builtins(Ping()), timeout=TIMEOUT))
+            return msgspec.convert(reply, Report)
 
         def start_if_limited() -> Program | None:
             writer = start(DEVICE_WRITER, attached.device)
-            until(lambda: writer.poll() is not None or ((now := report())["oldest"] > 2 and now["inflight"] > 16))
+            until(lambda: writer.poll() is not None or ((now := report()).oldest > 2 and now.inflight > 16))
             assert not writer.poll()
             return writer if writer.poll() is None else None
 
@@ -245,8 +250,8 @@ def test_upgrade_of_a_volume_fails_no_request_that_its_limit_delays(files: FsPla
         set_iops("0")
         (upgraded,) = files.host("Upgrade", pb.UpgradeRequest(volume_id=attached.volume_id)).upgraded
         assert not upgraded.error and writer.wait(TIMEOUT) == 0
-        statistics = report()["statistics"]
-        assert statistics["resent"] > 0 and statistics["errors"] == 0
+        statistics = report().statistics
+        assert statistics is not None and statistics.resent > 0 and statistics.errors == 0
     finally:
         files.curve("volume", "detach", path)
         controller("DeleteVolume", csi.DeleteVolumeRequest(volume_id=volume.volume_id))

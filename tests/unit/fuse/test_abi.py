@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import stat
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -57,7 +58,7 @@ def test_init_disables_resend_on_older_kernels_and_rejects_unsupported_ones() ->
 
 def test_session_parameters_round_trip_through_a_dict() -> None:
     facts = SessionParameters(minor=41, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
-    assert SessionParameters.from_dict(facts.as_dict()) == facts
+    assert msgspec.json.decode(msgspec.json.encode(facts), type=SessionParameters) == facts
 
 
 def test_file_attributes_are_encoded_in_the_kernel_layout() -> None:

@@ -1,105 +1,177 @@
-"""Tests for adopting data processes after the volume host exits in the middle of an upgrade."""
+"""A new volume host adopts the data processes of an earlier one, which may have exited in the middle of an upgrade.
+
+The tests use a mount. Attached volumes are adopted by the same code.
+"""
 
 from __future__ import annotations
 
-import os
+import asyncio
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from curve_storage.clock import SystemClock
 from curve_storage.errors import DeadlineExceeded, Unavailable
 from curve_storage.fuse import abi
-from curve_storage.fuse.handshake import negotiate
-from curve_storage.volumehost.block.attachment import Attachment
-from curve_storage.volumehost.state import Backend, Phase
-from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
+from curve_storage.fuse.handshake import MAX_WRITE, SessionParameters
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.fs.mount import FileMount
+from curve_storage.volumehost.fs.mount_state import MountState
+from curve_storage.volumehost.ipc.messages import GetDescriptor, Report, Resume, WorkerStage
+from curve_storage.volumehost.supervisor import supervised
+from tests.unit.volumehost.fakes import FakeDataProcess, FakeKeeper, FakeSpare
+
+NEW_KERNEL = SessionParameters(minor=40, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
+OLD_KERNEL = SessionParameters(minor=31, flags=0, max_write=MAX_WRITE)
+"""A connection on which the kernel cannot resend the requests of a process that was killed."""
 
 
-def process(directory: Path, *more: str) -> Any:
-    return VolumeProcess(parse_arguments(["--control", str(directory / "c"), "--descriptor=9", "--volume-id=1", *more]))
+class Node:
+    """A node with one mount, a keeper that has just restarted, and a volume host that has yet to call `resume`."""
+
+    def __init__(self, root: Path) -> None:
+        config = VolumeHostConfig(root=root, node="node")
+        state = MountState(id=1, filesystem="shared", path="/mnt", served=True, generation=9)
+        self.keeper = FakeKeeper(config.keeper)
+        self._spare = FakeSpare(root)
+        self.mount = FileMount(config, self.keeper, SystemClock(), self._spare, state, on_gone=lambda _: None)
+        self._directory = config.mounts / state.name
+        self._directory.mkdir(parents=True)
+        self._processes: list[FakeDataProcess] = []
+
+    def add_process(
+        self, stage: WorkerStage, *, prepared: bool = False, kernel: SessionParameters = NEW_KERNEL
+    ) -> FakeDataProcess:
+        """Add a data process that the earlier volume host has left. It is newer than those added before."""
+        control = self._directory / f"control.{len(self._processes) + 1}"
+        process = FakeDataProcess(control, Report(stage=stage, prepared=prepared, facts=kernel))
+        self._processes.append(process)
+        return process
+
+    def has_adopted(self, process: FakeDataProcess) -> bool:
+        return self.mount.process is not None and self.mount.process.pid == process.pid and process.is_running
+
+    async def close(self) -> None:
+        await self.mount.stop_supervising()
+        self._spare.close()
+        for process in self._processes:
+            process.close()
 
 
-async def found(served: Any) -> Mock:
-    async def ask(operation: str, **_: float) -> Any:
-        return (await served._handle({"op": operation}))[0]
-
-    return Mock(report=await ask("ping"), call=ask, wait_or_kill=AsyncMock())
-
-
-async def adopting(*processes: Mock) -> Any:
-    """Adopt `processes`, given newest first, with a freshly started keeper."""
-    node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
-    attachment: Any = Attachment(
-        node, Mock(path="/a", size=0, fenced=False, phase=Phase.ATTACHED, backend=Backend.LOOP)
-    )
-    attachment._find_processes = AsyncMock(return_value=processes)
-    attachment._supervise = attachment._keeper_blob = Mock()
-    await attachment._adopt()
-    return attachment
+@pytest.fixture
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
+    # The path of a socket is limited to 108 bytes, which `tmp_path` would exceed.
+    node = Node(tmp_path_factory.mktemp("node"))
+    yield node
+    await node.close()
 
 
-@pytest.mark.parametrize("withheld", [0, 2])
-async def test_adopted_process_resumes_replies_or_is_replaced(tmp_path: Path, withheld: int) -> None:
-    serving = process(tmp_path)
-    serving._mark_serving()
-    serving._session = Mock(withheld=withheld)
-    await serving._handle({"op": "prepare"})
-    new, old = await found(process(tmp_path, "--takeover", "--standby")), await found(serving)
-    assert (await adopting(new, old)).process is old and new.kill.called
-    assert serving._session.withhold_errors == old.kill.called == serving._finished.is_set() == bool(withheld)
+# ---- Which process is kept
 
 
-async def test_process_that_stepped_down_keeps_withholding_errors(tmp_path: Path) -> None:
-    serving = process(tmp_path)
-    serving._session = Mock(withheld=0)
-    serving._on_fenced()
-    await serving._handle({"op": "resume"})
-    assert serving._session.withhold_errors
+@pytest.mark.parametrize("stage", [WorkerStage.STANDBY, WorkerStage.OPENING, WorkerStage.FAILED, WorkerStage.UNKNOWN])
+async def test_serving_process_is_adopted_and_its_successor_is_killed(node: Node, stage: WorkerStage) -> None:
+    serving = node.add_process(WorkerStage.SERVING)
+    successor = node.add_process(stage)
+
+    await node.mount.resume()
+
+    assert node.has_adopted(serving)
+    assert await successor.was_killed()
 
 
-async def test_process_that_does_not_report_withheld_errors_is_replaced() -> None:
-    old = Mock(report={"stage": "serving", "prepared": True}, call=AsyncMock(side_effect=DeadlineExceeded("late")))
-    await adopting(old)
-    assert old.kill.called
+async def test_opening_process_is_adopted_if_none_is_serving(node: Node) -> None:
+    opening = node.add_process(WorkerStage.OPENING)
+
+    await node.mount.resume()
+
+    assert node.has_adopted(opening)
 
 
-async def test_adopted_process_that_turns_out_to_be_on_standby_is_killed() -> None:
-    alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
-    attachment = await adopting(alone)
-    assert not alone.kill.called
-    attachment._on_report({"stage": "standby"})
-    assert alone.kill.called
+async def test_adopted_process_that_turns_out_to_be_on_standby_is_killed(node: Node) -> None:
+    """No upgrade is in progress, so nothing would ever tell it to start serving."""
+    process = node.add_process(WorkerStage.OPENING)
+    await node.mount.resume()
+
+    process.report.stage = WorkerStage.STANDBY
+
+    assert await process.was_killed()
 
 
-async def test_keeper_restarted_during_failed_upgrade_gets_descriptor_from_host() -> None:
-    attachment = await adopting()
-    attachment.process = Mock(call=AsyncMock(return_value={"withheld": 1}))
-    attachment._spawn = Mock(side_effect=OSError("no successor"))
-    keeper = attachment._keeper
-    keeper.get.return_value = os.open(os.devnull, os.O_RDONLY), {}
-    keeper.names.side_effect = [DeadlineExceeded("not back yet"), {}]
-    keeper.store.side_effect = lambda _name, _blob, descriptor: os.fstat(descriptor)
-    with pytest.raises(OSError, match="no successor"):
-        await attachment.upgrade()
-    keeper.store.assert_awaited_once()
+# ---- The interrupted upgrade is cancelled
 
 
-async def test_descriptor_is_stored_in_keeper_before_its_last_holder_is_killed() -> None:
-    last = AsyncMock(report={"stage": "standby", "facts": {}}, kill=Mock())
-    last.fetch_descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
-    gone = Mock(report={"stage": "serving", "facts": {}}, fetch_descriptor=AsyncMock(side_effect=Unavailable("ended")))
-    attachment = await adopting(last, gone)
-    attachment._keeper.store.assert_awaited_once()
-    assert last.kill.called
+async def test_process_that_was_prepared_for_an_upgrade_is_told_to_resume(node: Node) -> None:
+    process = node.add_process(WorkerStage.SERVING, prepared=True)
+
+    await node.mount.resume()
+
+    assert Resume() in process.received
+    assert node.has_adopted(process)
 
 
-async def test_stopping_process_gets_time_to_save_its_requests_on_an_old_kernel() -> None:
-    without_resend, _ = negotiate(memoryview(abi.INIT_IN.pack(7, 31, 0, 0)), 0)
-    stopping = AsyncMock(report={"stage": "stopping", "facts": without_resend.as_dict()}, kill=Mock())
-    stopping.fetch_descriptor.return_value = os.open(os.devnull, os.O_RDONLY)
-    await adopting(stopping)
-    stopping.wait_or_kill.assert_awaited_once_with(30.0)
-    assert not stopping.kill.called
+async def test_process_that_has_withheld_replies_is_killed(node: Node) -> None:
+    """The kernel sends those requests again only to a new process."""
+    process = node.add_process(WorkerStage.SERVING, prepared=True)
+    process.withheld = 2
+
+    await node.mount.resume()
+
+    assert await process.was_killed()
+
+
+async def test_process_that_does_not_say_whether_it_has_withheld_replies_is_killed(node: Node) -> None:
+    process = node.add_process(WorkerStage.SERVING, prepared=True)
+    process.errors[Resume] = DeadlineExceeded("no answer")
+
+    await node.mount.resume()
+
+    assert await process.was_killed()
+
+
+# ---- The last copy of the FUSE descriptor is never closed
+
+
+async def test_descriptor_is_given_to_the_keeper_before_its_last_holder_is_killed(node: Node) -> None:
+    exiting = node.add_process(WorkerStage.SERVING)
+    exiting.errors[GetDescriptor] = Unavailable("the process has ended")
+    last_holder = node.add_process(WorkerStage.STANDBY)
+
+    await node.mount.resume()
+
+    assert node.keeper.blobs
+    assert await last_holder.was_killed()
+
+
+async def test_keeper_that_restarts_during_a_failed_upgrade_gets_the_descriptor_from_the_host(node: Node) -> None:
+    """The new process has not started and the old one is killed, so the volume host has the last copy."""
+    old = node.add_process(WorkerStage.SERVING)
+    old.withheld = 1
+    await node.mount.resume()
+    node.keeper.restarts_after_get = True
+
+    with pytest.raises(Unavailable, match="exited during startup"):
+        await node.mount.upgrade()
+
+    assert node.keeper.blobs
+
+
+# ---- A process that is already stopping
+
+
+@pytest.mark.parametrize(("kernel", "is_killed"), [(NEW_KERNEL, True), (OLD_KERNEL, False)], ids=["new", "old"])
+async def test_slowly_stopping_process_is_killed_only_if_the_kernel_can_resend_its_requests(
+    node: Node, monkeypatch: pytest.MonkeyPatch, kernel: SessionParameters, is_killed: bool
+) -> None:
+    """On an old kernel, the process must get the time to save its unanswered requests for its successor."""
+    monkeypatch.setattr(supervised, "STOP_TIMEOUT", 0.1)
+    stopping = node.add_process(WorkerStage.STOPPING, kernel=kernel)
+
+    resuming = asyncio.create_task(node.mount.resume())
+    # Where the host is expected to kill the process, give it ample time for that.
+    await asyncio.wait([resuming], timeout=30 if is_killed else 0.3)
+    stopping.exit()
+    await resuming
+
+    assert await stopping.was_killed() == is_killed

@@ -16,13 +16,19 @@ from curve_storage.clock import SystemClock
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs.mount_state import MountState
 from curve_storage.volumehost.host import VolumeHost
+from curve_storage.volumehost.ipc.messages import (
+    Ping,
+    Report,
+    WorkerStage,
+)
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 TIMEOUT = 0.3
 # This program burns the given CPU seconds before its second reply, at the lowest priority if less than one.
 ANSWERS = """
 import asyncio, os, pathlib, sys, time
-from curve_storage.volumehost.ipc.server import ControlServer
+from curve_storage.volumehost.ipc.messages import Report
+from curve_storage.volumehost.ipc.server import ControlServer, Reply
 pings, work = [], float(sys.argv[2])
 async def handle(message):
     pings.append(message)
@@ -31,7 +37,7 @@ async def handle(message):
         end = time.process_time() + work
         while time.process_time() < end: pass
         os.sched_setaffinity(0, range(os.cpu_count()))
-    return {"pid": os.getpid()}, []
+    return Reply(Report(pid=os.getpid()))
 async def main():
     ControlServer(pathlib.Path(sys.argv[1]), handle).start()
     print(flush=True)
@@ -70,7 +76,7 @@ async def test_cpu_starved_process_is_not_treated_as_hung(tmp_path: Path, by: st
             await process.watch(0.01, TIMEOUT, observe)
             assert (len(answers) >= 2) == spared
         else:
-            await process.call("ping", timeout=30)
+            await process.call(Ping(), timeout=30)
             assert (await DataProcess.find(control, clock, TIMEOUT) is not None) == spared
             await process.wait_or_kill(0)
 
@@ -81,11 +87,11 @@ async def test_warm_spare_starts_only_after_data_processes_are_serving(tmp_path:
     spares = (host.mounts.spare, host._context.spare)
     mount.process = DataProcess(os.getpid(), tmp_path / "control", SystemClock())
     try:
-        for mount.process.report in ({}, {"stage": "opening"}):
+        for mount.process.report in (Report(), Report(pid=os.getpid(), stage=WorkerStage.OPENING)):
             for spare in spares:
                 spare.start()
                 assert spare._child is None
-        mount.process.report = {"stage": "serving"}
+        mount.process.report = Report(pid=os.getpid(), stage=WorkerStage.SERVING)
         async with asyncio.timeout(10):
             while any(spare._child is None for spare in spares):
                 await asyncio.sleep(0.05)

@@ -18,6 +18,9 @@ from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.volumehost.block import ownership
+from curve_storage.volumehost.ipc.messages import (
+    Ping,
+)
 from curve_storage.volumehost.service import VolumeHostService
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
@@ -49,7 +52,7 @@ async def pending(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pen
         client = volume_host_stub(socket)
         request = asyncio.create_task(client.Acquire(volumehost_pb2.AcquireRequest(volume_id=1), timeout=20))
         while not (worker._shared._acquiring.locked() or request.done()):
-            await process.call("ping", timeout=10)
+            await process.call(Ping(), timeout=10)
         yield worker, request
 
 

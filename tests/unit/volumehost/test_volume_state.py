@@ -15,7 +15,7 @@ from curve_storage.system import mirrored_file
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.orphans import volume_id_from_mount_point
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.ipc.client import decode_error, encode_error
+from curve_storage.volumehost.ipc.error_details import ErrorDetails
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.volume_process import parse_arguments
 
@@ -107,10 +107,10 @@ def test_control_sockets_are_listed_newest_first_and_removed(tmp_path: Path) -> 
 
 
 def test_data_process_errors_keep_type_and_fields_across_ipc() -> None:
-    error = decode_error(encode_error(Fenced("taken", where="/v", todo="detach")))
+    error = ErrorDetails.of(Fenced("taken", where="/v", todo="detach")).to_error()
     assert isinstance(error, Fenced) and (error.what, error.where, error.todo) == ("taken", "/v", "detach")
-    assert isinstance(decode_error({"code": "in_use", "what": "x"}), InUse)
-    assert isinstance(decode_error({"code": "never heard of"}), Internal)
+    assert isinstance(ErrorDetails(code="in_use", what="x").to_error(), InUse)
+    assert isinstance(ErrorDetails(code="never heard of").to_error(), Internal)
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,17 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Final
+
+import msgspec
 
 from curve_storage.aio.repeat import repeat
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.mount.summary import (
+    DirectorySummary,
+)
 from curve_storage.fs.protocol.model import Inode, QuotaDirectory
 from curve_storage.fs.protocol.requests.quotas import ListQuotaDirectories
 from curve_storage.fuse.statistics import SessionStatistics
@@ -100,15 +105,16 @@ class DirectoryStatistics:
                             known.record = record
                             known.fetched_at = now
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> dict[str, DirectorySummary]:
         """Return the statistics and the PVC by directory name. The least recently used may be left out."""
-        report: dict[str, Any] = {}
+        report: dict[str, DirectorySummary] = {}
         size = 0
         for directory in sorted(self._directories.values(), key=lambda each: -each.active_at):
             if (record := directory.record) is not None and record.is_attached:
                 name = os.fsdecode(record.name)
-                entry = {**directory.statistics.as_dict(), "claim": claims.claim_of(record.labels)}
-                size += len(json.dumps({name: entry}, separators=(",", ":")))
+                entry = DirectorySummary.of(directory.statistics)
+                entry.claim = claims.claim_of(record.labels)
+                size += len(json.dumps({name: msgspec.to_builtins(entry)}, separators=(",", ":")))
                 if size > MAX_REPORT_BYTES:
                     break
                 report.setdefault(name, entry)

@@ -28,11 +28,19 @@ from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import KernelCache
+from curve_storage.fs.mount.summary import (
+    DirectReadSummary,
+    DiskCacheSummary,
+    MetadataCacheSummary,
+    MountSummary,
+    UnsentSummary,
+)
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.sessions import EndSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
+from curve_storage.fuse.summary import SessionSummary
 from curve_storage.proto import filesystems_pb2 as pb
 
 _MDS_TIMEOUT = 5.0
@@ -98,29 +106,28 @@ class FilesystemMount:
         """The error that has permanently stopped the mount, or None."""
         return self._metadata.calls.fatal_error
 
-    def statistics(self) -> dict[str, Any]:
+    def summarize(self) -> MountSummary:
         """Return the figures on the caches, the staged writes and the object stores for a status report."""
         filesystem = self._filesystem
         stores = self._objects.stores
         if filesystem is None or (cache := filesystem.cache) is None:
-            return {}
+            return MountSummary()
         staged = [each for file in filesystem.files.values() for each in file.staging_files]
         now = filesystem.now()
-        return {
-            "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses},
-            "metadata_cache": {"hits": self._metadata.read_cache.hits, "misses": self._metadata.read_cache.misses},
-            "delegated_lock_requests": filesystem.delegated_lock_requests,
-            "unsent": {
-                "bytes": sum(each.written for each in staged),
-                "age": max((now - each.time for each in staged if each.time), default=0) / 1e9,
-            },
-            "stores": {str(each): stores.statistics[each].as_dict() for each in stores.table.active},
-            "direct": {
-                str(each): {"bytes": reader.read_bytes, "fallbacks": reader.fallbacks}
+        oldest_ns = max((now - each.time for each in staged if each.time), default=0)
+        read_cache = self._metadata.read_cache
+        return MountSummary(
+            cache=DiskCacheSummary(used=cache.used, hits=cache.hits, misses=cache.misses),
+            metadata_cache=MetadataCacheSummary(hits=read_cache.hits, misses=read_cache.misses),
+            delegated_lock_requests=filesystem.delegated_lock_requests,
+            unsent=UnsentSummary(bytes=sum(each.written for each in staged), age=oldest_ns / 1e9),
+            stores={str(each): SessionSummary.of(stores.statistics[each]) for each in stores.table.active},
+            direct={
+                str(each): DirectReadSummary(bytes=reader.read_bytes, fallbacks=reader.fallbacks)
                 for each, reader in stores.direct_readers.items()
                 if reader is not None
             },
-        }
+        )
 
     async def take_over(
         self, directory: Path, caches: Path, limits: CacheLimits,

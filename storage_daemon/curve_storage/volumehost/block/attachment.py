@@ -31,6 +31,11 @@ from curve_storage.volumehost.block.loop_detach import LoopDetacher
 from curve_storage.volumehost.block.loop_search import find_recorded_device, search_loop_device
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.ipc.client import KeeperClient
+from curve_storage.volumehost.ipc.messages import (
+    KeeperEntry,
+    Report,
+    Resize,
+)
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.supervisor.supervised import (
@@ -243,14 +248,13 @@ class Attachment(SupervisedProcess):
             loop.ensure_node(device)
         return device
 
-    def _keeper_blob(self) -> dict[str, Any]:
-        state = self.state
-        return {
-            "volume_id": state.volume_id,
-            "mount": str(self._context.store.mount_point(state.volume_id)),
-            "generation": state.generation,
-            "facts": self._session_facts,
-        }
+    def _keeper_entry(self) -> KeeperEntry:
+        return KeeperEntry(
+            facts=self._session_facts,
+            volume_id=self.volume_id,
+            mount=str(self._mount_point),
+            generation=self.state.generation,
+        )
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
@@ -316,16 +320,16 @@ class Attachment(SupervisedProcess):
             self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=False
         )
 
-    def _observe(self, report: dict[str, Any]) -> None:
+    def _observe(self, report: Report) -> None:
         """Take note of a data process's status report, and save changes of the volume's size, properties and fencing.
 
         A later volume host needs them even if no data process is running.
         """
         super()._observe(report)
-        self.path = self.where = str(report.get("path") or self.path)
-        self.claim = report.get("claim") or self.claim
-        size = int(report.get("size") or self.state.size)
-        fenced = bool(report.get("fenced"))
+        self.path = self.where = report.path or self.path
+        self.claim = report.claim or self.claim
+        size = report.size or self.state.size
+        fenced = report.fenced
         if fenced and not self.state.fenced:
             _log.error(
                 "volume is fenced because it was attached to another node; all I/O on this node fails",
@@ -335,7 +339,7 @@ class Attachment(SupervisedProcess):
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
         # A data process that has not opened the volume reports None. An empty value stands for the defaults.
-        properties = report.get("properties")
+        properties = report.properties
         if properties is not None and properties != self.state.properties:
             self._save(properties=properties)
 
@@ -372,8 +376,8 @@ class Attachment(SupervisedProcess):
             OutOfRange: The volume is smaller than `min_size`.
         """
         process = self._require_process()
-        reply = await process.call("resize", timeout=PROBE_TIMEOUT)
-        size = int(reply["size"])
+        reply = await process.call(Resize(), timeout=PROBE_TIMEOUT)
+        size = reply.size
         self._save(size=size)
         device = await self.loop_device()
         if device is not None:

@@ -6,6 +6,9 @@ import asyncio
 import os
 
 from curve_storage.block.attach import loop
+from curve_storage.volumehost.ipc.messages import (
+    Acquire,
+)
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 _REQUEST_TIMEOUT_SECONDS = 35.0
@@ -34,4 +37,4 @@ async def acquire(process: DataProcess, device: loop.LoopDevice | None) -> None:
 
 
 async def _request(process: DataProcess) -> None:
-    await process.call("acquire", timeout=_REQUEST_TIMEOUT_SECONDS)
+    await process.call(Acquire(), timeout=_REQUEST_TIMEOUT_SECONDS)

@@ -28,6 +28,9 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
+from curve_storage.volumehost.ipc.messages import (
+    KeeperEntry,
+)
 from curve_storage.volumehost.supervisor.supervised import (
     CLOSE_TIMEOUT,
     PROBE_TIMEOUT,
@@ -78,7 +81,7 @@ class FileMount(SupervisedProcess):
         return f"curve:{self.state.filesystem}:{self.state.name}"
 
     def condition(self) -> tuple[Health, str]:
-        if lost := self.report.get("lost"):
+        if lost := self.report.lost:
             return (
                 Health.FENCED,
                 f"the mount has lost access to the file system, so all I/O fails; unmount it. {lost}",
@@ -173,8 +176,8 @@ class FileMount(SupervisedProcess):
             arguments.append("--no-read-leases")
         return state.generation, arguments
 
-    def _keeper_blob(self) -> dict[str, Any]:
-        return {"facts": self._session_facts}
+    def _keeper_entry(self) -> KeeperEntry:
+        return KeeperEntry(facts=self._session_facts)
 
     def _needs_process(self) -> bool:
         return super()._needs_process() and not (self._directory / FINISHED).exists()

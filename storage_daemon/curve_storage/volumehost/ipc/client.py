@@ -9,8 +9,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotFound, Unavailable, all_errors
+import msgspec
+
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NewerVersion, NotFound, Unavailable
 from curve_storage.volumehost.ipc import packet
+from curve_storage.volumehost.ipc.error_details import ErrorDetails
+
+
+class Outcome(msgspec.Struct):
+    """The fields by which every reply says whether the request has succeeded. The keeper's errors are plain text."""
+
+    ok: bool = False
+    error: ErrorDetails | str | None = None
 
 
 async def request(
@@ -35,10 +45,10 @@ async def request(
         if received is None:
             raise Unavailable("the control socket connection was closed without an answer", where=str(path))
         reply, found = received
-        if not reply.get("ok"):
+        if (refusal := _find_refusal(reply, path)) is not None:
             for descriptor in found:
                 os.close(descriptor)
-            raise _error_from_reply(reply, path)
+            raise refusal
         return reply, found
     finally:
         connection.close()
@@ -64,20 +74,17 @@ def _set_ready(ready: asyncio.Future[None]) -> None:
         ready.set_result(None)
 
 
-def _error_from_reply(reply: dict[str, Any], path: Path) -> CurveError:
-    error = reply.get("error")
-    if isinstance(error, dict):
-        return decode_error(error)
-    return Internal(str(error), where=str(path))
-
-
-def encode_error(error: CurveError) -> dict[str, str]:
-    return {"code": error.code, "what": error.what, "where": error.where, "todo": error.todo}
-
-
-def decode_error(data: dict[str, str]) -> CurveError:
-    cls = all_errors().get(data.get("code", ""), Internal)
-    return cls(data.get("what", "failed"), where=data.get("where", ""), todo=data.get("todo", ""))
+def _find_refusal(reply: dict[str, Any], path: Path) -> CurveError | None:
+    """Return the error that a reply reports, or None if the request has succeeded."""
+    try:
+        outcome = msgspec.convert(reply, Outcome)
+    except msgspec.ValidationError as error:
+        return NewerVersion(f"cannot read the reply on a control socket: {error}", where=str(path))
+    if outcome.ok:
+        return None
+    if isinstance(outcome.error, ErrorDetails):
+        return outcome.error.to_error()
+    return Internal(str(outcome.error), where=str(path))
 
 
 class KeeperClient:

@@ -1,4 +1,4 @@
-"""The control socket on which a data process answers requests from the volume host (see `packet`)."""
+"""The control socket on which a data process answers requests from the volume host (see `messages`)."""
 
 from __future__ import annotations
 
@@ -8,27 +8,38 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.ipc import packet
-from curve_storage.volumehost.ipc.client import encode_error
+from curve_storage.volumehost.ipc import messages, packet
+from curve_storage.volumehost.ipc.client import Outcome
+from curve_storage.volumehost.ipc.error_details import ErrorDetails
+from curve_storage.volumehost.ipc.messages import (
+    Acquire,
+    Operation,
+)
 
-Reply = tuple[dict[str, Any], list[int]]
-Handler = Callable[[dict[str, Any]], Awaitable[Reply]]
-
-_CANCELLABLE = ("acquire",)
-"""The operations that are cancelled when the caller closes its connection. All others run to completion."""
 _log = logs.get("control")
+
+
+class Reply(NamedTuple):
+    """The reply to an operation, and the descriptors to send with it. The handler keeps ownership of those."""
+
+    body: msgspec.Struct
+    descriptors: tuple[int, ...] = ()
+
+
+Handler = Callable[[Operation], Awaitable[Reply]]
 
 
 class ControlServer:
     """Serves a control socket on the event loop, with one request per connection.
 
-    The handler returns the fields of the reply and the descriptors to send with it, and keeps ownership of those
-    descriptors. If it raises a CurveError, the error is sent as the reply.
+    If the handler raises a CurveError, the error is sent as the reply.
     """
 
     def __init__(self, path: Path, handler: Handler) -> None:
@@ -78,25 +89,29 @@ class ControlServer:
             os.close(descriptor)
         # Each connection carries one request, so stop reading from it.
         self._loop.remove_reader(connection.fileno())
-        task = self._tasks.spawn(self._reply(connection, message))
-        if message.get("op") in _CANCELLABLE:
-            self._loop.add_reader(connection.fileno(), self._on_hangup, connection, task)
+        self._tasks.spawn(self._reply(connection, message))
 
-    def _on_hangup(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+    async def _execute(self, connection: socket.socket, operation: Operation) -> Reply:
+        # Another node may be made the owner once the caller has given up. All other operations run to completion.
+        if isinstance(operation, Acquire):
+            task = asyncio.current_task()
+            assert task is not None
+            self._loop.add_reader(connection.fileno(), self._on_hangup, connection, task)
+        return await self._handler(operation)
+
+    def _on_hangup(self, connection: socket.socket, task: asyncio.Task[Any]) -> None:
         self._loop.remove_reader(connection.fileno())
         task.cancel()
 
     async def _reply(self, connection: socket.socket, message: dict[str, Any]) -> None:
         try:
             try:
-                reply, descriptors = await self._handler(message)
-                packet.send(connection, {"ok": True, **reply}, descriptors)
+                reply = await self._execute(connection, messages.decode_operation(message))
+                packet.send(connection, {"ok": True, **msgspec.to_builtins(reply.body)}, reply.descriptors)
             except CurveError as error:
-                packet.send(connection, {"ok": False, "error": encode_error(error)})
+                packet.send(connection, msgspec.to_builtins(Outcome(ok=False, error=ErrorDetails.of(error))))
         except OSError as error:
-            _log.warning(
-                "failed to send a control reply to the volume host", operation=message.get("op"), reason=str(error)
-            )
+            _log.warning("failed to send a control reply to the volume host", request=str(message), reason=str(error))
         finally:
             self._loop.remove_reader(connection.fileno())
             connection.close()

@@ -16,15 +16,25 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.clock import Clock, seconds_to_next_tick
-from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
+from curve_storage.errors import CurveError, DeadlineExceeded, NewerVersion, Unavailable
 from curve_storage.system import syscalls
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.ipc import packet
+from curve_storage.volumehost.ipc import messages, packet
 from curve_storage.volumehost.ipc.client import request
+from curve_storage.volumehost.ipc.messages import (
+    BaseOperation,
+    GetDescriptor,
+    Ping,
+    ReplyT,
+    Report,
+    Stop,
+    WaitReady,
+)
 from curve_storage.volumehost.supervisor.hang_timer import HangTimer
 from curve_storage.volumehost.supervisor.warm_spare import WarmSpare, child_environment
 
@@ -45,7 +55,7 @@ class DataProcess:
 
     Attributes:
         control: The path of its control socket.
-        report: Its most recent status report.
+        report: Its most recent status report, which is empty until it has answered.
         exited: A future that completes when the process has exited.
     """
 
@@ -53,7 +63,7 @@ class DataProcess:
         """Open a pidfd for the process. Raises ProcessLookupError if the process does not exist."""
         self.pid = pid
         self.control = control
-        self.report: dict[str, Any] = {}
+        self.report = Report()
         self._clock = clock
         self._child = child
         self._loop = asyncio.get_running_loop()
@@ -102,6 +112,9 @@ class DataProcess:
         """Return the process that answers on a control socket, or None if there is none.
 
         A process that listens but hangs for `timeout` seconds is killed, and None is returned.
+
+        Raises:
+            NewerVersion: The process replies, but this version cannot read the reply. It is left alone.
         """
         if (pid := find_listener_pid(control)) is None:
             control.unlink(missing_ok=True)
@@ -109,7 +122,7 @@ class DataProcess:
         hang_timer = HangTimer(pid, clock)
         while True:
             try:
-                reply, _ = await request(control, {"op": "ping"}, timeout=timeout)
+                report = await _call(control, Ping(), timeout)
                 break
             except Unavailable:
                 control.unlink(missing_ok=True)
@@ -119,10 +132,10 @@ class DataProcess:
                     await _kill_unresponsive(control, clock)
                     return None
         try:
-            process = cls(int(reply["pid"]), control, clock)
+            process = cls(report.pid or pid, control, clock)
         except ProcessLookupError:
             return None
-        process.report = reply
+        process.report = report
         return process
 
     def _on_exit(self) -> None:
@@ -162,30 +175,28 @@ class DataProcess:
             return "ended"
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
-    async def call(self, operation: str, *, timeout: float) -> dict[str, Any]:
+    async def call(self, operation: BaseOperation[ReplyT], *, timeout: float) -> ReplyT:
         """Send a control request and return the reply.
 
         Raises:
             Unavailable: The process is not listening.
             DeadlineExceeded: The process did not reply in time.
+            NewerVersion: This version cannot read the reply.
             CurveError: The process refused the request.
         """
-        reply, descriptors = await request(self.control, {"op": operation}, timeout=timeout)
-        for descriptor in descriptors:
-            os.close(descriptor)
-        return reply
+        return await _call(self.control, operation, timeout)
 
     async def request_stop(self, *, timeout: float) -> None:
         """Ask the process to complete its pending requests, close its volume and exit. Errors are ignored."""
         try:
-            await self.call("stop", timeout=timeout)
+            await self.call(Stop(), timeout=timeout)
         except CurveError:
             # The process is already exiting or hangs. The caller kills it if necessary.
             pass
 
     async def fetch_descriptor(self, *, timeout: float) -> int:
         """Return a copy of the FUSE descriptor that the process serves. The caller must close it."""
-        _, descriptors = await request(self.control, {"op": "descriptor"}, timeout=timeout)
+        _, descriptors = await request(self.control, msgspec.to_builtins(GetDescriptor()), timeout=timeout)
         return descriptors[0]
 
     async def has_nbd_clients(self, *, timeout: float) -> bool:
@@ -197,17 +208,17 @@ class DataProcess:
         until = self._clock.monotonic() + _DISCONNECT_GRACE_SECONDS
         while self.alive:
             try:
-                self.report = await self.call("ping", timeout=timeout)
+                self.report = await self.call(Ping(), timeout=timeout)
             except Unavailable:
-                return bool(self.report.get("connections"))
-            if not self.report.get("connections"):
+                return self.report.connections > 0
+            if not self.report.connections:
                 break
             if self._clock.monotonic() > until:
                 return True
             await asyncio.sleep(_POLL_INTERVAL)
         return False
 
-    async def wait_ready(self, timeout: float) -> dict[str, Any]:
+    async def wait_ready(self, timeout: float) -> Report:
         """Wait until the process is serving or on standby, and return its status report.
 
         Raises:
@@ -229,7 +240,7 @@ class DataProcess:
                 _log.error("a data process exited during startup", pid=self.pid, last_lines=_last_lines(log))
                 raise reported or Unavailable(f"the data process exited during startup ({self.status})", where=str(log))
             try:
-                self.report = await self.call("wait_ready", timeout=left)
+                self.report = await self.call(WaitReady(), timeout=left)
                 return self.report
             except Unavailable as error:
                 # An error about the control socket means that the process is not listening yet, or has exited.
@@ -238,7 +249,7 @@ class DataProcess:
                     reported = error
                 await asyncio.wait([self.exited], timeout=_POLL_INTERVAL)
 
-    async def watch(self, interval: float, hang_timeout: float, observe: Callable[[dict[str, Any]], None]) -> None:
+    async def watch(self, interval: float, hang_timeout: float, observe: Callable[[Report], None]) -> None:
         """Ping the process until it exits, and pass each report to `observe`.
 
         The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`.
@@ -247,11 +258,16 @@ class DataProcess:
         allowed = max(_STARTUP_TIMEOUT, hang_timeout)
         while self.alive:
             try:
-                self.report = await self.call("ping", timeout=hang_timeout)
+                self.report = await self.call(Ping(), timeout=hang_timeout)
                 hang_timer = HangTimer(self.pid, self._clock)
                 allowed = hang_timeout
                 observe(self.report)
                 await _rotate_log(self.control.parent / "process.log")
+            except NewerVersion as error:
+                # It does answer, and its replacement would run the same newer code.
+                _log.error("cannot read the status of a data process; leaving it running", reason=str(error))
+                hang_timer = HangTimer(self.pid, self._clock)
+                interval_now = hang_timeout
             except CurveError as error:
                 if hang_timer.seconds() >= allowed and self.alive:
                     _log.error(
@@ -282,6 +298,13 @@ class DataProcess:
         if self.alive:
             self.kill()
             await asyncio.wait([self.exited], timeout=10.0)
+
+
+async def _call(control: Path, operation: BaseOperation[ReplyT], timeout: float) -> ReplyT:
+    message, descriptors = await request(control, msgspec.to_builtins(operation), timeout=timeout)
+    for descriptor in descriptors:
+        os.close(descriptor)
+    return messages.decode_reply(operation, message, where=str(control))
 
 
 def find_listener_pid(control: Path) -> int | None:

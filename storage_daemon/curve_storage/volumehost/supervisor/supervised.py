@@ -6,7 +6,6 @@ The keeper holds the descriptor of the FUSE connection, so that each new data pr
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from abc import ABC, abstractmethod
 from contextlib import suppress
@@ -14,6 +13,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import idle, repeat
@@ -23,6 +24,15 @@ from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.ipc.client import KeeperClient
+from curve_storage.volumehost.ipc.messages import (
+    Go,
+    KeeperEntry,
+    Prepare,
+    Report,
+    Resume,
+    Stop,
+    WorkerStage,
+)
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import list_control_sockets
 from curve_storage.volumehost.supervisor.process_handle import DataProcess, has_running_process
@@ -65,13 +75,20 @@ class UpgradeResult:
     stall: float
 
 
+def _adoption_rank(process: DataProcess) -> int:
+    """Return a number that is lowest for the process that a new volume host should keep."""
+    preferred = [WorkerStage.SERVING, WorkerStage.OPENING, WorkerStage.STANDBY]
+    stage = process.report.stage
+    return preferred.index(stage) if stage in preferred else len(preferred)
+
+
 async def _cancel_upgrade(process: DataProcess) -> None:
     """Return the old data process to normal operation after a failed upgrade.
 
     If it has already left failed requests unanswered for its replacement, it is killed instead.
     """
     with suppress(CurveError):
-        if not (await process.call("resume", timeout=STOP_TIMEOUT)).get("withheld"):
+        if not (await process.call(Resume(), timeout=STOP_TIMEOUT)).withheld:
             return
     # The process that takes over receives the requests with withheld replies again.
     process.kill()
@@ -105,7 +122,7 @@ class SupervisedProcess(ABC):
         self._mount_point = mount_point
         self.where = where
         self._keeper_key = keeper_key
-        self._session_facts: dict[str, Any] | None = None
+        self._session_facts: SessionParameters | None = None
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
         self._log = logs.get("supervisor").bind(path=where)
@@ -118,8 +135,8 @@ class SupervisedProcess(ABC):
         """
 
     @abstractmethod
-    def _keeper_blob(self) -> dict[str, Any]:
-        """Return the JSON value that the keeper process stores with the FUSE descriptor, for later data processes."""
+    def _keeper_entry(self) -> KeeperEntry:
+        """Return what the keeper process stores with the FUSE descriptor, for later data processes."""
 
     @abstractmethod
     async def _on_connection_lost(self) -> None:
@@ -128,19 +145,23 @@ class SupervisedProcess(ABC):
         The implementation must set `_failure`.
         """
 
+    def _keeper_blob(self) -> Any:
+        """Return `_keeper_entry` as the plain JSON value that the keeper process stores."""
+        return msgspec.to_builtins(self._keeper_entry())
+
     def _needs_process(self) -> bool:
         """Return whether a data process that exits must be replaced."""
         return self._failure is None
 
     @property
-    def report(self) -> dict[str, Any]:
-        """The most recent status report of the current data process."""
-        return self.process.report if self.process is not None else {}
+    def report(self) -> Report:
+        """The most recent status report of the current data process. It is empty if there is none."""
+        return self.process.report if self.process is not None else Report()
 
     @property
     def is_starting(self) -> bool:
         """Whether a data process is needed but has not finished starting."""
-        return self.report.get("stage", "opening") == "opening" and self._needs_process()
+        return self.report.stage is WorkerStage.OPENING and self._needs_process()
 
     def condition(self) -> tuple[Health, str]:
         """Return the health and an explanation for users, which is empty if it is healthy."""
@@ -150,28 +171,28 @@ class SupervisedProcess(ABC):
             return Health.FAILED, self._failure
         if self.is_removing and not self.lock.locked():
             return Health.FAILED, "it is being removed from this node"
-        if process is None or not process.alive or not report:
+        if process is None or not process.alive or report == Report():
             return Health.STALLED, "the data process is being replaced"
-        if report.get("error"):
-            return Health.FAILED, str(report["error"].get("what"))
-        if report.get("stalled"):
-            return Health.STALLED, str(report["stalled"])
-        if report.get("oldest", 0.0) > _STALL_AFTER:
-            return Health.STALLED, f"a request has been waiting for {report['oldest']:.0f} s"
+        if report.error is not None:
+            return Health.FAILED, report.error.what
+        if report.stalled:
+            return Health.STALLED, report.stalled
+        if report.oldest > _STALL_AFTER:
+            return Health.STALLED, f"a request has been waiting for {report.oldest:.0f} s"
         return Health.HEALTHY, ""
 
     @property
     def _lacks_resend(self) -> bool:
         """Whether the FUSE connection is known to lose the requests in flight when its data process is killed."""
-        return self._session_facts is not None and not SessionParameters.from_dict(self._session_facts).supports_resend
+        return self._session_facts is not None and not self._session_facts.supports_resend
 
     @property
     def _graceful_stop_timeout(self) -> float:
         return _STOP_TIMEOUT_WITHOUT_RESEND if self._lacks_resend else STOP_TIMEOUT
 
-    def _observe(self, report: dict[str, Any]) -> None:
-        if (facts := report.get("facts")) is not None:
-            self._session_facts = facts
+    def _observe(self, report: Report) -> None:
+        if report.facts is not None:
+            self._session_facts = report.facts
 
     def _spawn(self, descriptor: int | None, *, takeover: bool, standby: bool = False) -> DataProcess:
         """Start a new data process for this volume or mount.
@@ -187,7 +208,7 @@ class SupervisedProcess(ABC):
         if standby:
             arguments.append("--standby")
         if self._session_facts is not None:
-            arguments += ["--facts", json.dumps(self._session_facts)]
+            arguments += ["--facts", msgspec.json.encode(self._session_facts).decode()]
         return DataProcess.spawn(
             self._spare.program,
             arguments,
@@ -214,22 +235,24 @@ class SupervisedProcess(ABC):
         The one that is serving, or else one that is still opening, continues to run. All others are ended.
         """
         found = await self._find_processes()
-        ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
-        best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
+        found.sort(key=_adoption_rank)
+        best = found[0] if found else None
         if best is not None:
             self._observe(best.report)
-        await self._secure_descriptor(sorted(found, key=lambda each: each is not best))
-        self.process = best if best is not None and best.report.get("stage") in ("serving", "opening") else None
+        # This must precede the kills below.
+        await self._secure_descriptor(found)
+        if best is not None and best.report.stage in (WorkerStage.SERVING, WorkerStage.OPENING):
+            self.process = best
         for process in found:
             if process is not self.process:
                 # A stopping process exits by itself, and may still have to save its unanswered requests.
-                if process.report.get("stage") == "stopping":
+                if process.report.stage is WorkerStage.STOPPING:
                     await process.wait_or_kill(self._graceful_stop_timeout)
                 else:
                     process.kill()
                     await process.wait_or_kill(STOP_TIMEOUT)
         # The previous volume host may have been interrupted while upgrading this process.
-        if self.process is not None and self.report.get("prepared"):
+        if self.process is not None and self.report.prepared:
             await _cancel_upgrade(self.process)
         self._supervise()
 
@@ -277,9 +300,9 @@ class SupervisedProcess(ABC):
             break
         return False
 
-    def _on_report(self, report: dict[str, Any]) -> None:
+    def _on_report(self, report: Report) -> None:
         self._observe(report)
-        if report.get("stage") == "standby" and self.process is not None:
+        if report.stage is WorkerStage.STANDBY and self.process is not None:
             # No upgrade is in progress, so this process would stay on standby forever.
             self.process.kill()
 
@@ -315,9 +338,8 @@ class SupervisedProcess(ABC):
                     self._log.error(
                         "killed data process has not exited; starting its replacement anyway", pid=process.pid
                     )
-                served = (
-                    process.report.get("stage") == "serving" and clock.monotonic() - started_at > _MIN_STABLE_SECONDS
-                )
+                is_stable = clock.monotonic() - started_at > _MIN_STABLE_SECONDS
+                served = process.report.stage is WorkerStage.SERVING and is_stable
                 self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
                 self.process = None
                 if served:
@@ -356,7 +378,7 @@ class SupervisedProcess(ABC):
                 await self._on_connection_lost()
                 self._log.error(str(self._failure))
                 return
-            self._session_facts = blob.get("facts") if isinstance(blob, dict) else None
+            self._session_facts = msgspec.convert(blob, KeeperEntry).facts if isinstance(blob, dict) else None
         try:
             self.process = self._spawn(descriptor, takeover=True)
         finally:
@@ -379,7 +401,7 @@ class SupervisedProcess(ABC):
             names: The keeper's current entries.
         """
         process = self.process
-        if not self._keeper_key or process is None or not process.alive or process.report.get("facts") is None:
+        if not self._keeper_key or process is None or not process.alive or process.report.facts is None:
             return
         if self._keeper_key not in names:
             descriptor = await process.fetch_descriptor(timeout=STOP_TIMEOUT)
@@ -434,7 +456,7 @@ class SupervisedProcess(ABC):
         """
         new = None
         try:
-            await old.call("prepare", timeout=STOP_TIMEOUT)
+            await old.call(Prepare(), timeout=STOP_TIMEOUT)
             new = self._spawn(descriptor, takeover=True, standby=True)
             await new.wait_ready(self._config.open_timeout)
         except BaseException:
@@ -445,7 +467,7 @@ class SupervisedProcess(ABC):
             raise
         stopped = self._clock.monotonic()
         try:
-            await old.call("stop", timeout=self._graceful_stop_timeout)
+            await old.call(Stop(), timeout=self._graceful_stop_timeout)
         except CurveError as error:
             self._log.warning(
                 "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)
@@ -453,7 +475,7 @@ class SupervisedProcess(ABC):
             old.kill()
             await old.wait_or_kill(STOP_TIMEOUT)
         self.process = new
-        new.report = await new.call("go", timeout=STOP_TIMEOUT)
+        new.report = await new.call(Go(), timeout=STOP_TIMEOUT)
         stall = self._clock.monotonic() - stopped
         await old.wait_or_kill(CLOSE_TIMEOUT)
         self._log.info(

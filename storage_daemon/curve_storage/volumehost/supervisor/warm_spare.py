@@ -14,8 +14,13 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import msgspec
+
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc import packet
+from curve_storage.volumehost.ipc.messages import (
+    SpareArguments,
+)
 
 _log = logs.get("spare")
 # Seconds before a used spare is replaced, so that the process that is taking over gets the CPU first.
@@ -126,7 +131,7 @@ class WarmSpare:
             return None
         descriptors = [log] if descriptor is None else [log, descriptor]
         try:
-            packet.send(connection, {"arguments": list(arguments)}, descriptors)
+            packet.send(connection, msgspec.to_builtins(SpareArguments(list(arguments))), descriptors)
         except OSError as error:
             _log.warning("failed to activate the spare data process; starting a new process instead", reason=str(error))
             child.kill()
@@ -170,5 +175,5 @@ def await_arguments(descriptor: int) -> list[str] | None:
     for stream in (1, 2):
         os.dup2(log, stream)
     os.close(log)
-    arguments: list[str] = list(message["arguments"])
+    arguments = msgspec.convert(message, SpareArguments).arguments
     return arguments + (["--descriptor", str(rest[0])] if rest else [])

@@ -1,7 +1,7 @@
-"""The life cycle, control protocol and command line that all data processes share.
+"""The life cycle and command line that all data processes share, and how they execute `ipc.messages`.
 
 The volume host starts each data process in its own session. The process passes through the stages opening, serving and
-stopping. During a live upgrade it waits in the stage standby after opening, until the host sends "go".
+stopping. During a live upgrade it waits in the stage standby after opening, until the host sends `Go`.
 SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as `shutdown` describes.
 
 A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import errno
 import gc
-import json
 import os
 import select
 import signal
@@ -22,23 +21,41 @@ import socket
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol, assert_never
 
+import msgspec
 import uvloop
 
 from curve_storage import __version__
 from curve_storage.clock import SystemClock
-from curve_storage.errors import CurveError, FailedPrecondition, Unimplemented
+from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
 from curve_storage.fuse.statistics import SessionStatistics
+from curve_storage.fuse.summary import SessionSummary
 from curve_storage.system import allocator
 from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.ipc.client import encode_error
+from curve_storage.volumehost.ipc import messages
+from curve_storage.volumehost.ipc.error_details import ErrorDetails
+from curve_storage.volumehost.ipc.messages import (
+    Acquire,
+    Done,
+    GetDescriptor,
+    Go,
+    Operation,
+    Ping,
+    Prepare,
+    Report,
+    Resize,
+    Resume,
+    Stop,
+    WaitReady,
+    WithheldReply,
+    WorkerStage,
+)
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
 from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
 from curve_storage.volumehost.worker import saved_requests, shutdown
@@ -59,16 +76,6 @@ _ORPHAN_TIMEOUT = 20.0
 _log = logs.get("worker")
 
 
-class WorkerStage(StrEnum):
-    """The stage of a data process. The values are part of the control protocol."""
-
-    OPENING = "opening"
-    STANDBY = "standby"
-    SERVING = "serving"
-    STOPPING = "stopping"
-    FAILED = "failed"
-
-
 class Worker(ABC):
     """The base class of data processes.
 
@@ -87,7 +94,7 @@ class Worker(ABC):
         self._stall_reason: str | None = f"opening {what}"
         self._error: CurveError | None = None
         self._session: FuseSession | None = None
-        self._facts = SessionParameters.from_dict(json.loads(arguments.facts)) if arguments.facts else None
+        self._facts = msgspec.json.decode(arguments.facts, type=SessionParameters) if arguments.facts else None
         self._cipher: FileCipher | None = None
         """Encrypts the requests that are saved for the next process."""
         self._awaits_go: bool = arguments.standby
@@ -161,11 +168,12 @@ class Worker(ABC):
         try:
             while self._stage is WorkerStage.SERVING:
                 report = self._report()
-                is_active, statistics = report["inflight"] or report["statistics"] != statistics, report["statistics"]
+                is_active = report.inflight > 0 or report.statistics != statistics
+                statistics = report.statistics
                 if reason := timer.reason_to_stop(
                     self._clock.monotonic(),
                     is_needed=is_active or self._is_mounted(),
-                    is_stalled=bool(report["stalled"]) or report["oldest"] >= _SLOW_REQUEST_SECONDS,
+                    is_stalled=bool(report.stalled) or report.oldest >= _SLOW_REQUEST_SECONDS,
                 ):
                     _log.info(f"stopped serving {self._what} after SIGTERM", reason=reason)
                     break
@@ -317,72 +325,93 @@ class Worker(ABC):
         await self._on_stopped()
         asyncio.get_running_loop().call_soon(self._finished.set)
 
-    async def _handle(self, message: dict[str, Any]) -> Reply:
-        """Execute a control request from the volume host.
+    async def _handle(self, operation: Operation) -> Reply:
+        """Execute a control request from the volume host. Subclasses add the operations that only they have."""
+        match operation:
+            case Ping():
+                return Reply(self._report())
+            case WaitReady():
+                await self._wait_ready()
+                return Reply(self._report())
+            case Prepare():
+                self._prepare()
+                return Reply(self._count_withheld())
+            case Resume():
+                self._resume()
+                return Reply(self._count_withheld())
+            case Stop():
+                await self._stop()
+                return Reply(Done())
+            case Go():
+                await self._leave_standby()
+                return Reply(self._report())
+            case GetDescriptor() if self._arguments.descriptor >= 0:
+                return Reply(Done(), (self._arguments.descriptor,))
+            case GetDescriptor() | Resize() | Acquire():
+                raise messages.unsupported(messages.name_of(operation))
+            case _:
+                assert_never(operation)
 
-        - ping: return the status report.
-        - wait_ready: return the report once the process is serving or on standby.
-        - prepare: withhold error replies, because a successor is about to fence this process.
-        - resume: undo `prepare` after a cancelled upgrade.
-        - stop: drain the requests and exit.
-        - go: leave standby and start serving.
-        - descriptor: return a copy of the FUSE descriptor.
-        """
-        operation = message.get("op")
-        session = self._session
-        if operation == "ping":
-            return self._report(), []
-        if operation == "wait_ready":
-            await self._ready.wait()
-            if self._error is not None:
-                asyncio.get_running_loop().call_later(0.2, self._finished.set)
-                raise self._error
-            return self._report(), []
-        if operation in ("prepare", "resume"):
-            if session is None:
-                return {"withheld": 0}, []
-            if operation == "prepare":
-                session.withhold_errors = True
-            elif session.withheld:
-                # Only a successor receives the withheld requests again.
-                self._exit_for_successor()
-            elif not self._finished.is_set() and self._stage is not WorkerStage.STOPPING:
-                session.withhold_errors = False
-            return {"withheld": session.withheld}, []
-        if operation == "stop":
-            await self._stop()
-            return {}, []
-        if operation == "go":
-            if self._stage is not WorkerStage.STANDBY:
-                raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")
-            if self._finished.is_set():
-                raise FailedPrecondition("cannot start serving: the data process is exiting")
-            self._stage = WorkerStage.OPENING
-            self._awaits_go = False
-            try:
-                await self._serve()
-            except Exception:
-                # The predecessor has already stopped, and the volume host replaces this process only if it exits.
-                self._finished.set()
-                raise
-            return self._report(), []
-        if operation == "descriptor" and self._arguments.descriptor >= 0:
-            return {}, [self._arguments.descriptor]
-        raise Unimplemented(f"the data process does not support the operation {operation!r}")
+    async def _wait_ready(self) -> None:
+        await self._ready.wait()
+        if self._error is not None:
+            # The volume host now learns the error, so the process may exit once the reply has been sent.
+            asyncio.get_running_loop().call_later(0.2, self._finished.set)
+            raise self._error
 
-    def _report(self) -> dict[str, Any]:
-        """Return the status report. Its keys are read by volume hosts of other versions."""
-        return {
-            "pid": os.getpid(),
-            "version": __version__,
-            # Report standby early. A new volume host would adopt a process that is opening, and never send it "go".
-            "stage": WorkerStage.STANDBY if self._awaits_go and self._stage is WorkerStage.OPENING else self._stage,
-            "prepared": self._session is not None and self._session.withhold_errors,
-            "stalled": self._stall_reason,
-            "error": encode_error(self._error) if self._error is not None else None,
-            "facts": self._facts.as_dict() if self._facts is not None else None,
-            **io_statistics(self._session),
-        }
+    def _prepare(self) -> None:
+        if self._session is not None:
+            self._session.withhold_errors = True
+
+    def _resume(self) -> None:
+        if self._session is None:
+            return
+        is_exiting = self._finished.is_set() or self._stage is WorkerStage.STOPPING
+        if self._session.withheld:
+            # Only a successor receives the withheld requests again.
+            self._exit_for_successor()
+        elif not is_exiting:
+            self._session.withhold_errors = False
+
+    def _count_withheld(self) -> WithheldReply:
+        return WithheldReply(self._session.withheld if self._session is not None else 0)
+
+    async def _leave_standby(self) -> None:
+        if self._stage is not WorkerStage.STANDBY:
+            raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")
+        if self._finished.is_set():
+            raise FailedPrecondition("cannot start serving: the data process is exiting")
+        self._stage = WorkerStage.OPENING
+        self._awaits_go = False
+        try:
+            await self._serve()
+        except Exception:
+            # The predecessor has already stopped, and the volume host replaces this process only if it exits.
+            self._finished.set()
+            raise
+
+    def _request_source(self) -> RequestSource | None:
+        """Return what receives the I/O requests of this process, once it is serving."""
+        return self._session
+
+    def _report(self) -> Report:
+        """Return the status report. Subclasses add the fields for their kind of process."""
+        # Report standby early. A new volume host would adopt a process that is opening, and never send it `Go`.
+        is_bound_for_standby = self._awaits_go and self._stage is WorkerStage.OPENING
+        report = Report(
+            pid=os.getpid(),
+            version=__version__,
+            stage=WorkerStage.STANDBY if is_bound_for_standby else self._stage,
+            prepared=self._session is not None and self._session.withhold_errors,
+            stalled=self._stall_reason,
+            error=ErrorDetails.of(self._error) if self._error is not None else None,
+            facts=self._facts,
+        )
+        if (source := self._request_source()) is not None:
+            report.inflight = source.inflight
+            report.oldest = source.oldest_request_age()
+            report.statistics = SessionSummary.of(source.statistics)
+        return report
 
 
 def _is_connection_alive(descriptor: int) -> bool:
@@ -415,17 +444,6 @@ class RequestSource(Protocol):
     def statistics(self) -> SessionStatistics: ...
 
     def oldest_request_age(self) -> float: ...
-
-
-def io_statistics(source: RequestSource | None) -> dict[str, Any]:
-    """Return the I/O statistics for a status report."""
-    if source is None:
-        return {"inflight": 0, "oldest": 0.0, "statistics": None}
-    return {
-        "inflight": source.inflight,
-        "oldest": source.oldest_request_age(),
-        "statistics": source.statistics.as_dict(),
-    }
 
 
 def create_parser(program: str, description: str) -> argparse.ArgumentParser:

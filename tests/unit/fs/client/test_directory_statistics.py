@@ -5,12 +5,17 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import msgspec
+
 from curve_storage.fs.mount.directory_statistics import IDLE_SECONDS, LABEL_TTL
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, GetQuotaDirectory, SetQuota
 from curve_storage.fuse.request import Request
 from curve_storage.telemetry import claims
+from curve_storage.volumehost.ipc.messages import (
+    Report,
+)
 from curve_storage.volumehost.ipc.packet import MAX_PACKET
 
 ADMIN = RequestHeader(1, 1, 0)
@@ -32,7 +37,7 @@ async def test_directory_follows_its_claim_and_is_forgotten_when_idle(world: Any
         await write_to_claim(world, mount, b"data", claim)
         await directories.refresh(mount.files.metadata, now)
         report = directories.report()["data"]
-        assert (report["claim"], report["writes"]["bytes"]) == (("shop", claim, "pv"), size)
+        assert (report.claim, report.writes.bytes) == (("shop", claim, "pv"), size)
     await directories.refresh(mount.files.metadata, 2 * IDLE_SECONDS)
     assert not directories.report()
 
@@ -45,7 +50,7 @@ async def test_report_fits_in_a_control_message_and_prefers_recent_directories(w
             await mount.requests.directories.refresh(mount.files.metadata, number)
     report = mount.requests.directories.report()
     assert "249" in report and len(report) > 110
-    assert len(json.dumps(report)) < MAX_PACKET
+    assert len(json.dumps(msgspec.to_builtins(Report(directories=report)))) < MAX_PACKET
 
 
 async def test_changing_a_quota_keeps_the_labels(world: Any) -> None:

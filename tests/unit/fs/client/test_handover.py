@@ -19,7 +19,13 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import MountState
-from curve_storage.volumehost.worker.lifecycle import WorkerStage
+from curve_storage.volumehost.ipc.messages import (
+    Go,
+    Ping,
+    Prepare,
+    WithheldReply,
+    WorkerStage,
+)
 
 
 @pytest.fixture
@@ -46,7 +52,7 @@ async def test_old_data_process_keeps_replying_if_successor_never_takes_over(tmp
     kernel, device = connection
     old = process(tmp_path, descriptor=device.fileno())
     await old._serve()
-    await old._handle({"op": "prepare"})
+    await old._handle(Prepare())
     kernel.send(abi.IN_HEADER.pack(abi.IN_HEADER.size + 2, abi.Opcode.LOOKUP, 2, 1, 0, 0, 0, 0, 0) + b"x\0")
     try:
         answer = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(kernel, 100), 2)
@@ -59,7 +65,11 @@ async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_suc
     serving = process(tmp_path)
     serving._mark_serving()
     new, old = [
-        Mock(report=(await each._handle({"op": "ping"}))[0], wait_or_kill=AsyncMock(), call=AsyncMock(return_value={}))
+        Mock(
+            report=(await each._handle(Ping())).body,
+            wait_or_kill=AsyncMock(),
+            call=AsyncMock(return_value=WithheldReply()),
+        )
         for each in (process(tmp_path, standby=True), serving)
     ]
     config = VolumeHostConfig(root=tmp_path, node="node")
@@ -75,5 +85,5 @@ async def test_successor_exits_if_takeover_fails(tmp_path: Path) -> None:
     new._stage = WorkerStage.STANDBY
     new._mount = Mock(take_over=AsyncMock(side_effect=OSError(errno.ENOMEM, "not now")))
     with pytest.raises(OSError, match="not now"):
-        await new._handle({"op": "go"})
+        await new._handle(Go())
     assert new._finished.is_set()
