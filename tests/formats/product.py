@@ -12,13 +12,17 @@ from typing import Any
 from tests.support.builds import ROOT
 
 NOT_FROZEN = (
-    # The kernel, NBD and etcd define these formats.
+    # The kernel, NBD, etcd and Kubernetes define these formats.
     "curve_storage.fuse.",
     "curve_storage.system.syscalls.",
     "curve_storage.block.attach.",
     "curve_storage.objectstore.upload_progress.",
     "curve_storage.coordination.snapshot.",
     "curve_storage.fs.metadata.ops.acl.",
+    "curve_kube.client.",
+    "curve_kube.objects.",
+    "curve_kube.paging.",
+    "curve_kube.responses.",
     # These stay within one process, or between programs of one version.
     "curve_storage.block.client.segment_map.",
     "curve_storage.mds.state.segment_table.",
