@@ -26,6 +26,7 @@ NOT_FROZEN = (
     # These stay within one process, or between programs of one version.
     "curve_storage.block.client.segment_map.",
     "curve_storage.mds.state.segment_table.",
+    "curve_storage.fs.metaserver.pressure.GrowingRequest",
     "curve_storage.fs.protocol.requests.privileged.",
     "curve_storage.fs.protocol.requests.traits.",
     "curve_storage.snapshotclone.replication.manager.",
