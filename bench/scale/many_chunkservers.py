@@ -14,7 +14,6 @@ from typing import Any
 
 from bench.scale.record_sizes import client_memory, record_bytes
 from bench.scale.report import Report
-from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.units import MiB, TiB
@@ -42,7 +41,6 @@ async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
     began = time.process_time()
     cluster = BigCluster(size)
     await cluster.start()
-    core = cluster.term.context
     show(("building the tables", time.process_time() - began, "s, with this program's own"))
     gc.collect()
     gc.freeze()
@@ -60,8 +58,9 @@ async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
     cost, sent = await cluster.heartbeat_round(full=True, number=some)
     show((f"full reports of {some} chunkservers", cost.seconds, f"s CPU, {sent / MiB:.1f} MiB of replies"))
     schedule(cluster, show)
-    show(("status: health and counts", timed(lambda: (health.evaluate(core), health.count_copysets(core)))[0], "s CPU"))
-    show(("status: pools", timed(lambda: convert.pools(core))[0], "s CPU"))
+    health = cluster.term.health
+    show(("status: health and counts", timed(lambda: (health.evaluate(), health.count_copysets()))[0], "s CPU"))
+    show(("status: pools", timed(lambda: convert.pools(cluster.term))[0], "s CPU"))
     seconds, _ = timed(lambda: cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", pool="default")))
     show(("places of a new segment", seconds * 1000, "ms CPU"))
     await lose_one(cluster, show)

@@ -37,7 +37,7 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
     report.figure("copysets after the growth", cluster.pool.copysets)
     report.check("all disks have copysets", all(disk.replicas for disk in disks))
     report.figure("fullest disk after the growth", 100 * max(disk.used / disk.capacity for disk in disks), "%")
-    report.figure("lowest scatter width", min(map(cluster.context.scatter_width, cluster.disks)))
+    report.figure("lowest scatter width", min(map(cluster.context.tables.scatter_width, cluster.disks)))
     moved = cluster.moved
     filled = await cluster.fill()
     report.figure("part of the reported capacity that was filled", 100 * filled, "%", at_least=95)

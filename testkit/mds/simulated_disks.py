@@ -17,7 +17,6 @@ from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentReco
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.heartbeat import Order, OrderKind
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark
-from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState
@@ -100,7 +99,7 @@ class SimulatedPool:
     @property
     def capacity(self) -> int:
         """The usable bytes that the MDS reports."""
-        return self.context.pool_capacity(self.pool)
+        return self.term.space.pool_capacity(self.pool)
 
     async def start(self, layout: Layout, *, replicas: int = 3, zones: int = 3) -> None:
         """Start the MDS and create the pool on these disks."""
@@ -147,7 +146,7 @@ class SimulatedPool:
             if disk.id not in self.stopped:
                 await self._send_heartbeat(disk)
         self._schedule()
-        await grow_pools(self.context)
+        await self.term.pool_growth.grow_pools()
         steps = self.context.operations.steps().values()
         moving = any(step.kind is not StepKind.TRANSFER_LEADER or step.scheduler != "leader" for step in steps)
         return moving or bool(self.context.tables.unestablished)

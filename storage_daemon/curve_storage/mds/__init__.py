@@ -5,7 +5,8 @@ places and repairs copysets (Raft groups of chunkservers or metaservers). It is 
 
 Several MDS processes elect one leader through etcd (`daemon`). The leader loads all records into memory, and the other
 processes redirect or relay requests to it. Everything that exists only on the leader belongs to a
-`leader_term.LeaderTerm`, whose services share one `context.MdsContext`.
+`leader_term.LeaderTerm`, which creates the services. They share a small core, `context.MdsContext`. Each keeps the
+state of its own feature, and is given the other services that it uses.
 
 Subpackages:
 
@@ -20,7 +21,8 @@ Subpackages:
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.
 
-`master_keys` has the keyring, and `key_rotation` moves the data keys of volumes and file systems to its active key.
+`pool_space` accounts for the space of each pool. `master_keys` has the keyring, and `key_rotation` moves the data keys
+of volumes and file systems to its active key.
 
 Invariants:
 

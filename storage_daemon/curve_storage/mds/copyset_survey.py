@@ -7,7 +7,7 @@ the MDS can serve requests in between.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from curve_storage.aio.pacing import pause
@@ -30,6 +30,7 @@ class CopysetSurvey:
         not_available, not_healthy: How many cannot serve I/O, and how many lack a current replica for any reason.
         unavailable: Those that cannot serve I/O, except for the `creating` ones, which have not started yet.
         local: The copysets of each local pool that cannot serve I/O for any reason, by pool ID.
+        creating_local: Those of `local` that have not started yet.
         lost: Those that are available, and have a corrupt or missing replica.
         too_few_members: The other available ones that have fewer members than their pool requires.
         stuck: Those with a replica that no chunkserver can rebuild.
@@ -46,6 +47,7 @@ class CopysetSurvey:
     creating: int = 0
     unavailable: list[CopysetKey] = field(default_factory=list)
     local: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
+    creating_local: set[CopysetKey] = field(default_factory=set)
     lost: list[CopysetKey] = field(default_factory=list)
     too_few_members: list[CopysetKey] = field(default_factory=list)
     stuck: list[CopysetKey] = field(default_factory=list)
@@ -57,43 +59,77 @@ class CopysetSurvey:
     rebuild_bytes: int = 0
 
 
-async def take(context: MdsContext) -> CopysetSurvey:
-    """Find the unhealthy copysets and group them by problem, pausing regularly so that other tasks can run."""
-    survey = CopysetSurvey()
-    for _ in _fill(survey, context):
-        await pause()
-    return survey
+class CopysetSurveyor:
+    """Takes surveys of the copysets.
 
+    Args:
+        is_restoring: Returns whether the metadata is being restored.
+        is_starting: Returns whether a copyset was added so recently that it need not have a leader at the given time.
+    """
 
-def take_at_once(context: MdsContext) -> CopysetSurvey:
-    """Find the unhealthy copysets and group them by problem, without yielding to the event loop."""
-    survey = CopysetSurvey()
-    for _ in _fill(survey, context):
-        pass
-    return survey
+    def __init__(
+        self, context: MdsContext, is_restoring: Callable[[], bool], is_starting: Callable[[CopysetKey, float], bool]
+    ) -> None:
+        self._context = context
+        self._is_restoring = is_restoring
+        self._is_starting = is_starting
 
+    async def take(self) -> CopysetSurvey:
+        """Find the unhealthy copysets and group them by problem, pausing regularly so that other tasks can run."""
+        survey = CopysetSurvey()
+        for _ in self._fill(survey):
+            await pause()
+        return survey
 
-def _fill(survey: CopysetSurvey, context: MdsContext) -> Iterator[None]:
-    """Classify each copyset that may be unhealthy into `survey`. Yields after every COPYSETS_PER_PART copysets."""
-    tables = context.tables
-    monitor = context.monitor
-    suspects = sorted(find_suspect_copysets(tables, monitor, context.clock.monotonic()))
-    for first in range(0, len(suspects), COPYSETS_PER_PART):
-        if first:
-            yield
-        now = context.clock.monotonic()
-        keys = [key for key in suspects[first : first + COPYSETS_PER_PART] if key in tables.copysets]
-        for key in keys:
-            record = tables.copysets[key]
-            survey.not_available += not monitor.is_available(record, now, allow_handover=True)
-            survey.not_healthy += not monitor.is_healthy(record, now, tables.pools[record.pool].replicas)
-        # The records may be inconsistent with each other during a restore.
-        if not context.restore_status:
-            view = build_view(tables, monitor, context.operations.steps(), now=now, per_node=1, suspects=keys)
-            _add_scheduling(survey, view)
-            for group in view.suspect_groups():
-                _add_state(survey, context, group, now)
-                _add_replicas(survey, context, view, group)
+    def take_at_once(self) -> CopysetSurvey:
+        """Find the unhealthy copysets and group them by problem, without yielding to the event loop."""
+        survey = CopysetSurvey()
+        for _ in self._fill(survey):
+            pass
+        return survey
+
+    def _fill(self, survey: CopysetSurvey) -> Iterator[None]:
+        """Classify each copyset that may be unhealthy into `survey`. Yields after every COPYSETS_PER_PART copysets."""
+        context = self._context
+        tables = context.tables
+        monitor = context.monitor
+        suspects = sorted(find_suspect_copysets(tables, monitor, context.clock.monotonic()))
+        for first in range(0, len(suspects), COPYSETS_PER_PART):
+            if first:
+                yield
+            now = context.clock.monotonic()
+            keys = [key for key in suspects[first : first + COPYSETS_PER_PART] if key in tables.copysets]
+            for key in keys:
+                record = tables.copysets[key]
+                survey.not_available += not monitor.is_available(record, now, allow_handover=True)
+                survey.not_healthy += not monitor.is_healthy(record, now, tables.pools[record.pool].replicas)
+            # The records may be inconsistent with each other during a restore.
+            if not self._is_restoring():
+                view = build_view(tables, monitor, context.operations.steps(), now=now, per_node=1, suspects=keys)
+                _add_scheduling(survey, view)
+                for group in view.suspect_groups():
+                    self._add_state(survey, group, now)
+                    _add_replicas(survey, context, view, group)
+
+    def _add_state(self, survey: CopysetSurvey, group: CopysetView, now: float) -> None:
+        context = self._context
+        record = context.tables.copysets[group.key]
+        is_available = context.monitor.is_available(record, now, allow_handover=True)
+        has_started = record.established and not self._is_starting(group.key, now)
+        if group.is_local:
+            if not is_available or context.is_lost_local(group.key):
+                survey.local[record.pool].append(group.key)
+                if not has_started:
+                    survey.creating_local.add(group.key)
+        elif not is_available:
+            if has_started:
+                survey.unavailable.append(group.key)
+            else:
+                survey.creating += 1
+        elif group.lost:
+            survey.lost.append(group.key)
+        elif len(group.members) < group.replicas:
+            survey.too_few_members.append(group.key)
 
 
 def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
@@ -105,23 +141,6 @@ def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
     survey.pending[recover.NAME] += len(_replicated(recover.find_damaged(view)))
     survey.pending[replica_count.NAME] += sum(len(group.members) < group.replicas for group in groups)
     survey.pending[copyset_balance.NAME] += sum(any(map(view.is_draining, group.members)) for group in groups)
-
-
-def _add_state(survey: CopysetSurvey, context: MdsContext, group: CopysetView, now: float) -> None:
-    record = context.tables.copysets[group.key]
-    is_available = context.monitor.is_available(record, now, allow_handover=True)
-    if group.is_local:
-        if not is_available or context.is_lost_local(group.key):
-            survey.local[record.pool].append(group.key)
-    elif not is_available:
-        if record.established and now >= context.first_election_due.get(group.key, now):
-            survey.unavailable.append(group.key)
-        else:
-            survey.creating += 1
-    elif group.lost:
-        survey.lost.append(group.key)
-    elif len(group.members) < group.replicas:
-        survey.too_few_members.append(group.key)
 
 
 def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView, group: CopysetView) -> None:

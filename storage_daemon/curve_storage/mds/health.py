@@ -9,12 +9,12 @@ The checks of the cluster as a whole are here. Those of disks, copysets and loca
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from curve_storage.diagnosis.catalog import remedy, threshold
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.copyset_survey import CopysetSurvey, take_at_once
+from curve_storage.mds.copyset_survey import CopysetSurvey, CopysetSurveyor
 from curve_storage.mds.health_checks.copysets import check_copysets
 from curve_storage.mds.health_checks.disks import (
     check_chunkserver,
@@ -31,6 +31,7 @@ from curve_storage.mds.health_checks.reason import (
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state.records import BLOCK
 from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
 
@@ -58,71 +59,95 @@ def overall_health(reasons: Iterable[HealthReason]) -> str:
     return DEGRADED if found else HEALTHY
 
 
-def count_copysets(context: MdsContext, survey: CopysetSurvey | None = None) -> CopysetCounts:
-    """Count all copysets, the fully replicated ones, and those that can serve I/O.
+class ClusterHealth:
+    """Evaluates the health of the cluster.
 
-    `survey` lists the unhealthy copysets. Without it, they are examined now, which blocks the event loop.
+    Args:
+        get_restore_status: Returns what a restore of the metadata is doing, or "" if there is none.
+        get_lost_clusters: Returns the IDs of the clusters whose metadata etcd appears to have lost.
+        get_space_reserve: Returns the volumes that get no more space on nearly full disks.
     """
-    survey = survey or take_at_once(context)
-    total = len(context.tables.copysets)
-    return CopysetCounts(total, max(0, total - survey.not_healthy), max(0, total - survey.not_available))
 
+    def __init__(
+        self,
+        context: MdsContext,
+        surveyor: CopysetSurveyor,
+        *,
+        get_restore_status: Callable[[], str],
+        get_lost_clusters: Callable[[], list[str]],
+        get_space_reserve: Callable[[], SpaceReserve],
+    ) -> None:
+        self._context = context
+        self._surveyor = surveyor
+        self._get_restore_status = get_restore_status
+        self._get_lost_clusters = get_lost_clusters
+        self._get_space_reserve = get_space_reserve
 
-def evaluate(context: MdsContext, survey: CopysetSurvey | None = None) -> list[HealthReason]:
-    """Return all reasons why the cluster is not healthy, with the critical ones first.
+    def count_copysets(self, survey: CopysetSurvey | None = None) -> CopysetCounts:
+        """Count all copysets, the fully replicated ones, and those that can serve I/O.
 
-    Without a `survey`, the copysets are examined at once, which can block the event loop of a large cluster.
-    """
-    if context.restore_status:
-        return [
-            HealthReason(
-                "metadata_restoring", f"the metadata is being restored: {context.restore_status}", critical=True
+        `survey` lists the unhealthy copysets. Without it, they are examined now, which blocks the event loop.
+        """
+        context = self._context
+        survey = survey or self._surveyor.take_at_once()
+        total = len(context.tables.copysets)
+        return CopysetCounts(total, max(0, total - survey.not_healthy), max(0, total - survey.not_available))
+
+    def evaluate(self, survey: CopysetSurvey | None = None) -> list[HealthReason]:
+        """Return all reasons why the cluster is not healthy, with the critical ones first.
+
+        Without a `survey`, the copysets are examined at once, which can block the event loop of a large cluster.
+        """
+        context = self._context
+        if restore_status := self._get_restore_status():
+            return [
+                HealthReason("metadata_restoring", f"the metadata is being restored: {restore_status}", critical=True)
+            ]
+        if lost := self._get_lost_clusters():
+            what = (
+                f"etcd is empty, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase "
+                "them; restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the "
+                "daemons of those disks"
             )
-        ]
-    if lost := context.lost_clusters():
-        what = (
-            f"etcd is empty, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase them; "
-            "restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the daemons "
-            "of those disks"
-        )
-        return [HealthReason("metadata_lost", what, critical=True)]
-    if context.state.refusal is not None:
-        return [HealthReason("metadata_outdated", str(context.state.refusal), critical=True)]
-    now = context.clock.monotonic()
-    in_use = [r for r in context.tables.chunkservers.values() if r.admin != RETIRED]
-    if context.monitor.in_grace([r.id for r in in_use], now):
-        missing = sum(
-            1
-            for r in in_use
-            if not context.monitor.has_reported(r.id) or not context.monitor.servers[r.id].has_full_report
-        )
-        return [
-            HealthReason(
-                "collecting_reports",
-                f"this MDS became leader {now - context.monitor.started:.0f} s ago and is waiting for reports from "
-                f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
+            return [HealthReason("metadata_lost", what, critical=True)]
+        if context.state.refusal is not None:
+            return [HealthReason("metadata_outdated", str(context.state.refusal), critical=True)]
+        now = context.clock.monotonic()
+        in_use = [r for r in context.tables.chunkservers.values() if r.admin != RETIRED]
+        if context.monitor.in_grace([r.id for r in in_use], now):
+            missing = sum(
+                1
+                for r in in_use
+                if not context.monitor.has_reported(r.id) or not context.monitor.servers[r.id].has_full_report
             )
+            return [
+                HealthReason(
+                    "collecting_reports",
+                    f"this MDS became leader {now - context.monitor.started:.0f} s ago and is waiting for reports from "
+                    f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
+                )
+            ]
+        survey = survey or self._surveyor.take_at_once()
+        obstacles = find_rebuild_obstacles(context, survey, now)
+        reserve = self._get_space_reserve()
+        reasons = [
+            *_check_pools(context),
+            *(
+                replace(reason, chunkserver_id=r.id)
+                for r in in_use
+                if not r.is_local
+                for reason in check_chunkserver(context, r, now, obstacles.get(r.pool, ""))
+            ),
+            *check_copysets(context, survey),
+            *check_local_pools(context, survey, reserve),
+            *check_local_disks(context, in_use, now),
+            *check_corrupt_blocks(context, in_use),
+            *_check_space(context, reserve),
+            *_check_clocks(context),
+            *_check_keys(context),
         ]
-    survey = survey or take_at_once(context)
-    obstacles = find_rebuild_obstacles(context, survey, now)
-    reasons = [
-        *_check_pools(context),
-        *(
-            replace(reason, chunkserver_id=r.id)
-            for r in in_use
-            if not r.is_local
-            for reason in check_chunkserver(context, r, now, obstacles.get(r.pool, ""))
-        ),
-        *check_copysets(context, survey),
-        *check_local_pools(context, survey, now),
-        *check_local_disks(context, in_use, now),
-        *check_corrupt_blocks(context, in_use),
-        *_check_space(context),
-        *_check_clocks(context),
-        *_check_keys(context),
-    ]
-    reasons += _check_restore(context)
-    return sorted(reasons, key=lambda reason: not reason.critical)
+        reasons += _check_restore(context)
+        return sorted(reasons, key=lambda reason: not reason.critical)
 
 
 def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
@@ -168,9 +193,8 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
             )
 
 
-def _check_space(context: MdsContext) -> Iterable[HealthReason]:
+def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthReason]:
     tables = context.tables
-    reserve = context.space_reserve
     blocked = [each for each in map(tables.entries.get, reserve.volumes) if each and not is_local_pool(each.pool)]
     if paths := [tables.path(each) for each in blocked]:
         yield HealthReason(
@@ -219,7 +243,7 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
 
 
 def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:
-    for server, ahead in sorted(context.time.skewed_servers().items()):
+    for server, ahead in sorted(context.clock.skewed_servers().items()):
         disks = (
             each for each in context.tables.chunkservers.values() if each.server == server and each.admin != RETIRED
         )

@@ -18,9 +18,12 @@ from curve_storage.mds import feature_level, key_rotation
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.context import MdsContext, Signer
 from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation, Transport
+from curve_storage.mds.copyset_survey import CopysetSurveyor
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
+from curve_storage.mds.health import ClusterHealth
 from curve_storage.mds.master_keys import MasterKeys
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.scheduler_loop import SchedulerLoop
@@ -31,10 +34,15 @@ from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
-from curve_storage.mds.topology import isolated_leaders, pool_growth
+from curve_storage.mds.topology import isolated_leaders
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
+from curve_storage.mds.topology.pool_abandonment import PoolAbandonment
+from curve_storage.mds.topology.pool_deletion import PoolDeletion
+from curve_storage.mds.topology.pool_growth import PoolGrowth
 from curve_storage.mds.topology.registry import TopologyRegistry
+from curve_storage.mds.view.cluster_time import ClusterClock
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.volumes import facts
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
@@ -92,34 +100,49 @@ class LeaderTerm:
         self._closed = False
         self._tasks = TaskSet()
         state = ClusterState(store, self._abandoned, tables)
-        self.context = MdsContext(config, clock, state, signer, rng or random.SystemRandom())
+        cluster_clock = clock if isinstance(clock, ClusterClock) else ClusterClock(clock)
+        self.context = MdsContext(config, cluster_clock, state, signer, rng or random.SystemRandom())
         if master_keys is not None:
             self.context.master_keys = master_keys
         if on_event is not None:
             self.context.on_event = on_event
         caller = CopysetCaller(transport, self._locate, clock)
+        self.pools = OpenPools(state)
+        self.space = PoolSpace(self.context, self.pools)
         self.sessions = Sessions(self.context)
         # Restart the session timers when the MDS begins to serve volumes, because no client could renew its session
         # before then.
-        self.version_guard = MetadataVersionGuard(self.context, transport, on_confirmed=self._restart_timers)
-        self.namespace = Namespace(self.context, self.sessions)
+        self.version_guard = MetadataVersionGuard(
+            self.context, transport, on_confirmed=self._restart_timers, get_restore_status=self._get_restore_status
+        )
+        self.namespace = Namespace(self.context, self.space, self.sessions)
         self.attachments = Attachments(self.context, caller, self.namespace, self.sessions)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
-        self.facts = facts.FactRecorder(self.context, caller)
+        self.facts = facts.FactRecorder(self.context, self.pools, caller)
         cuts = Cuts(self.context, caller, self.facts)
         self.segments = Segments(
-            self.context, caller, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
+            self.context,
+            self.pools,
+            caller,
+            self.namespace,
+            self.sessions,
+            self.attachments,
+            self.allocations,
+            cuts,
+            self.facts,
         )
         self.instant_restores = InstantRestores(self.context, self.segments)
         self.flushes = Flushes(self.context.rng)
-        self.meter = usage.SpaceMeter(self.context, caller)
+        self.meter = usage.SpaceMeter(self.context, self.pools, self.space, caller)
         self.snapshots = Snapshots(
             self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, self.meter
         )
         self.clones = Clones(
             self.context,
+            self.pools,
+            self.space,
             caller,
             self.namespace,
             self.sessions,
@@ -133,11 +156,18 @@ class LeaderTerm:
             self.context, caller, cuts, self.facts, self.snapshots, self.clones
         )
         self.topology = TopologyRegistry(self.context, self.version_guard)
-        self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
+        self.pool_growth = PoolGrowth(self.context, self.pools)
+        self.pool_deletion = PoolDeletion(self.context, self.pools, self.space)
+        self.pool_abandonment = PoolAbandonment(self.context, self.namespace, self.space)
         self.scheduler_loop = SchedulerLoop(self.context)
+        self.heartbeats = HeartbeatHandler(
+            self.context, self.topology, self.version_guard, self.meter, self.scheduler_loop.wake.set
+        )
         self._replace_isolated_leaders = partial(isolated_leaders.replace_isolated_leaders, self.context, caller)
-        self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.namespace, self.facts)
-        self.filesystems = FilesystemRegistry(self.context)
+        self.garbage_collector = VolumeGarbageCollector(
+            self.context, self.pools, self.space, caller, self.namespace, self.facts
+        )
+        self.filesystems = FilesystemRegistry(self.context, self.pools)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(
@@ -146,8 +176,20 @@ class LeaderTerm:
             self.version_guard,
             self.namespace,
             self.allocations,
+            self.pool_abandonment.lock,
             wait_for_leadership,
         )
+        self.surveyor = CopysetSurveyor(self.context, lambda: bool(self.restore.status), self.pool_growth.is_starting)
+        self.health = ClusterHealth(
+            self.context,
+            self.surveyor,
+            get_restore_status=self._get_restore_status,
+            get_lost_clusters=self.version_guard.lost_clusters,
+            get_space_reserve=lambda: self.meter.reserve,
+        )
+
+    def _get_restore_status(self) -> str:
+        return self.restore.status
 
     async def start(self, *, background: bool = True) -> int:
         """Load the records, start the background tasks, and return the number of records that were read.
@@ -156,14 +198,14 @@ class LeaderTerm:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
         """
         count = await self.context.state.load()
-        await self.context.ledger.load()
+        await self.space.ledger.load()
         self.feature_levels.check_supported()
         await self._check_cluster_record()
         await self.version_guard.begin()
         self.context.monitor.started = self.context.clock.monotonic()
         self._restart_timers()
         if (restore := self.context.tables.restore) is not None:
-            self.context.restore_status = (
+            self.restore.status = (
                 str(load_backup.interrupted_error()) if restore.loading else "the restore has just started"
             )
             if restore.loading:
@@ -175,7 +217,9 @@ class LeaderTerm:
             self._spawn(self.version_guard.request_reports())
             self._spawn(self._metadata_version_loop())
             self._spawn(
-                self._loop("schedulers", self.context.config.schedulers.interval, self._schedule, self.context.wake)
+                self._loop(
+                    "schedulers", self.context.config.schedulers.interval, self._schedule, self.scheduler_loop.wake
+                )
             )
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
@@ -327,7 +371,7 @@ class LeaderTerm:
         await self.scheduler_loop.run()
         for chunkserver in await self.topology.retire_drained():
             log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
-        await pool_growth.grow_pools(self.context)
+        await self.pool_growth.grow_pools()
 
     def _locate(self, key: CopysetKey) -> CopysetLocation:
         record = self.context.tables.copysets.get(key)

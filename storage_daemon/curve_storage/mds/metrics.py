@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import product
 
-from curve_storage.mds import copyset_survey, health
+from curve_storage.mds import health
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
 from curve_storage.mds.leader_term import LeaderTerm
@@ -161,7 +161,7 @@ class MdsMetrics(ScrapeCollector):
 
     async def prepare_samples(self) -> Iterator[Sample]:
         term = self._leading_term()
-        return self._sample(term, None if term is None else await copyset_survey.take(term.context))
+        return self._sample(term, None if term is None else await term.surveyor.take())
 
     def _sample(self, term: LeaderTerm | None, survey: CopysetSurvey | None = None) -> Iterator[Sample]:
         """Yield the samples. The records may change between two of them."""
@@ -170,10 +170,10 @@ class MdsMetrics(ScrapeCollector):
         if term is None:
             return
         context = term.context
-        survey = survey or copyset_survey.take_at_once(context)
-        samples = list(_sample_health(context, survey))
+        survey = survey or term.surveyor.take_at_once()
+        samples = list(_sample_health(term, survey))
         # The records may be inconsistent with each other during a restore.
-        if context.restore_status:
+        if term.restore.status:
             yield from samples
             return
         now = context.clock.monotonic()
@@ -182,15 +182,16 @@ class MdsMetrics(ScrapeCollector):
         healthy_replicas = {}
         # Before the disks have reported to a new leader, all pools would look empty and all replicas lost.
         if not context.monitor.in_grace(list(view.nodes), now):
-            samples += [*_sample_pools(context, survey), _REBUILD.sample(survey.rebuild_bytes)]
+            samples += [*_sample_pools(term, survey), _REBUILD.sample(survey.rebuild_bytes)]
             healthy_replicas = {key: len(record.members) for key, record in context.tables.copysets.items()}
             healthy_replicas.update(survey.healthy_replicas)
         yield from samples
-        yield from _sample_volumes(context, healthy_replicas)
+        yield from _sample_volumes(term, healthy_replicas)
 
 
-def _sample_health(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample]:
-    reasons = health.evaluate(context, survey)
+def _sample_health(term: LeaderTerm, survey: CopysetSurvey) -> Iterator[Sample]:
+    context = term.context
+    reasons = term.health.evaluate(survey)
     for state in (health.HEALTHY, health.DEGRADED, health.UNAVAILABLE):
         yield _HEALTH.sample(state == health.overall_health(reasons), state)
     for code, critical in sorted({(reason.code, reason.critical) for reason in reasons}):
@@ -212,16 +213,17 @@ def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
     yield _MOVES_RUNNING.sample(len(context.operations.running))
     for name in NAMES:
         yield _SCHEDULER.sample(context.scheduler_enabled(name), name)
-    for node, offset in context.time.offsets().items():
+    for node, offset in context.clock.offsets().items():
         yield _CLOCK.sample(offset, node)
 
 
-def _sample_pools(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample]:
+def _sample_pools(term: LeaderTerm, survey: CopysetSurvey) -> Iterator[Sample]:
+    context = term.context
     for pool in context.tables.pools.values():
-        yield _POOL_CAPACITY.sample(context.pool_capacity(pool), pool.name)
-        yield _POOL_USED.sample(context.pool_used(pool), pool.name)
+        yield _POOL_CAPACITY.sample(term.space.pool_capacity(pool), pool.name)
+        yield _POOL_USED.sample(term.space.pool_used(pool), pool.name)
         yield _POOL_ALLOCATED.sample(context.tables.allocated_in(pool.id), pool.name)
-    counts = health.count_copysets(context, survey)
+    counts = term.health.count_copysets(survey)
     yield _COPYSETS.sample(counts.healthy, health.HEALTHY)
     yield _COPYSETS.sample(counts.available - counts.healthy, health.DEGRADED)
     yield _COPYSETS.sample(counts.total - counts.available, health.UNAVAILABLE)
@@ -239,7 +241,7 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
         yield _DISK_UP.sample(state is OnlineState.ONLINE and not disk.failed, *labels)
         yield _DISK_DRAINING.sample(disk.draining, *labels)
         yield _DISK_COPYSETS.sample(view.load[disk.id], *labels)
-        yield _DISK_SCATTER.sample(context.scatter_width(disk.id), *labels)
+        yield _DISK_SCATTER.sample(context.tables.scatter_width(disk.id), *labels)
         yield _DISK_CAPACITY.sample(capacity, *labels)
         if context.monitor.has_reported(disk.id):
             yield _DISK_USED.sample(used, *labels)
@@ -247,7 +249,8 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
         yield _SERVERS.sample(counts[kind, state], _KINDS[kind], state.name.lower())
 
 
-def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]) -> Iterator[Sample]:
+def _sample_volumes(term: LeaderTerm, healthy_replicas: dict[CopysetKey, int]) -> Iterator[Sample]:
+    context = term.context
     tables = context.tables
     volumes = [entry for entry in tables.entries.values() if not entry.directory and not entry.deleted_ms]
     yield _VOLUMES.sample(len(volumes))
@@ -265,13 +268,13 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
         yield _VOLUME_SIZE.sample(entry.size, *labels)
         if entry.data_key is not None:
             yield _VOLUME_ENCRYPTED.sample(1, *labels)
-        if (usage := context.ledger.usage(entry.id)) is not None:
+        if (usage := term.space.ledger.usage(entry.id)) is not None:
             yield _VOLUME_ALLOCATED.sample(usage.allocated, *labels)
             if entry.sn:
                 yield _VOLUME_HELD.sample(usage.held, *labels)
                 yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
         if entry.pending_restore is not None:
-            yield _VOLUME_RESTORED.sample(context.restore_progress.get(entry.id, (0,))[0] / 100, *labels)
+            yield _VOLUME_RESTORED.sample(term.instant_restores.get_progress(entry.id).percent / 100, *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
         if healthy_replicas and (copysets := tables.segments_of(entry.id).copysets()):
             yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)
@@ -282,7 +285,6 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
 
 
 def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
-    context = term.context
     tables = term.context.tables
     ready = sum(map(tables.count_snapshots, tables.snapshots))
     yield _SNAPSHOTS.sample(ready, "ready")
@@ -290,8 +292,8 @@ def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
     dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
     yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "sharing")
     yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")
-    for pool in context.block_pools():
-        yield _SNAPSHOT_BYTES.sample(context.ledger.totals(pool.name).held, pool.name)
-        yield _CHARGED.sample(context.ledger.totals(pool.name).charged, pool.name)
-        yield _RECLAIMABLE.sample(context.ledger.totals(pool.name).reclaimable, pool.name)
+    for pool in term.pools.block_pools():
+        yield _SNAPSHOT_BYTES.sample(term.space.ledger.totals(pool.name).held, pool.name)
+        yield _CHARGED.sample(term.space.ledger.totals(pool.name).charged, pool.name)
+        yield _RECLAIMABLE.sample(term.space.ledger.totals(pool.name).reclaimable, pool.name)
     yield _CLEANUPS.sample(len(term.snapshot_cleaner.blocked))

@@ -36,6 +36,8 @@ class SchedulerLoop:
     def __init__(self, context: MdsContext) -> None:
         self._context = context
         self._runs = 0
+        self.wake = asyncio.Event()
+        """Set when an operation finishes, so that the schedulers run immediately."""
 
     def enabled(self, name: str) -> bool:
         return self._context.scheduler_enabled(name)

@@ -8,7 +8,6 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Coroutine
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -211,7 +210,7 @@ class World:
         term = self.term()
         if term is None:
             return None
-        return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").count_copysets(term.context)
+        return term.health.count_copysets()
 
     def term(self) -> LeaderTerm | None:
         """Return the MDS leader's term object, or None if there is no leader."""

@@ -91,7 +91,7 @@ def test_backup_gives_way_when_its_snapshot_takes_promised_space(neighbour_chunk
             was_blocked = False
             for _ in range(60):
                 await asyncio.sleep(1)
-                was_blocked |= bool(admin.world.term().context.space_reserve.volumes)
+                was_blocked |= bool(admin.world.term().meter.reserve.volumes)
             error = service.runner.get(backup).error
             assert error and "to free its snapshot" in error.what
             assert was_blocked != is_early

@@ -19,7 +19,6 @@ from curve_storage.fs.protocol.model import INO_BITS, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.snapshots import restore
-from curve_storage.mds import health
 from curve_storage.mds.restore.filesystems import reconcile
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state.records import EtcdRecord
@@ -186,7 +185,7 @@ async def test_missing_key_is_named_and_never_looks_like_corruption(admin: Files
             await mount(1, again=True)
     await running._grant.renew_or_reopen(1)
     assert running.cipher is not None and [each.id for each in admin.tables.mounts.values()] == [1]
-    (reason,) = [each for each in health.evaluate(admin.world.term().context) if each.code == "key_missing"]
+    (reason,) = [each for each in admin.world.term().health.evaluate() if each.code == "key_missing"]
     assert "the key k1" in reason.message and f"the file system {FILESYSTEM}" in reason.message
     with pytest.raises(FailedPrecondition, match="lacks the key 'k1'"):
         await create(admin, "other", encrypted=True)

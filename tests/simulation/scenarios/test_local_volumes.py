@@ -54,7 +54,7 @@ class LocalAdministrator(Administrator):
         await retry_until_ready(lambda: self.mds.topology.CreatePool(pb.CreatePoolRequest(name=POOL), timeout=10))
 
     def reasons(self) -> list[health.HealthReason]:
-        return health.evaluate(self.world.term().context)
+        return self.world.term().health.evaluate()
 
     async def until_healthy(self) -> None:
         await self.until("the cluster is healthy", lambda: not self.reasons())
@@ -204,7 +204,7 @@ def test_restore_of_the_metadata_continues_when_the_lost_pool_is_abandoned(is_re
             await admin.check_pool_can_be_used_again()
         device = await admin.open("/replicated")
         restore = asyncio.ensure_future(admin.restore_metadata(backup))
-        await admin.until("it waits", lambda: f"curve pool abandon {name}" in admin.world.term().context.restore_status)
+        await admin.until("it waits", lambda: f"curve pool abandon {name}" in admin.world.term().restore.status)
         await admin.abandon(name)
         assert await asyncio.wait_for(restore, 30) <= {"pool_found"}
         await device.write(0, bytes(BLOCK_SIZE))
@@ -494,8 +494,8 @@ def test_restore_keeps_the_new_volumes_of_a_disk_that_returned_after_its_abandon
         await admin.check_pool_can_be_used_again()
         restore = asyncio.ensure_future(admin.restore_metadata(backup))
         if not is_backup_later:
-            await admin.until("it waits", lambda: "curve pool abandon" in admin.world.term().context.restore_status)
-            await admin.abandon(admin.world.term().context.restore_status.split()[-1])
+            await admin.until("it waits", lambda: "curve pool abandon" in admin.world.term().restore.status)
+            await admin.abandon(admin.world.term().restore.status.split()[-1])
         await asyncio.wait_for(restore, 30)
         assert admin.tables.chunkservers[admin.machine.host.member_id].admin != pb.ADMIN_STATE_RETIRED
         await admin.expect({"/local": "x..."})

@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 
-from curve_storage.mds import health
 from curve_storage.replica_server.heartbeat import sender
 from tests.simulation.cluster.scripted import Script, drain, scripted
 from tests.simulation.cluster.world import StorageMachine
@@ -19,9 +18,7 @@ def leader_and_follower(script: Script) -> tuple[int, int]:
 
 
 def named(script: Script) -> list[str]:
-    return [
-        reason.message for reason in health.evaluate(script.world.term().context) if reason.code == "replica_behind"
-    ]
+    return [reason.message for reason in script.world.term().health.evaluate() if reason.code == "replica_behind"]
 
 
 @pytest.mark.parametrize("fault", ["hung disk", "broken link"])
@@ -46,14 +43,15 @@ def test_disk_that_keeps_hanging_is_replaced_and_its_error_clears_when_it_recove
 ) -> None:
     monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 20.0)
     with scripted(4) as script:
-        core, (_, follower) = script.world.term().context, leader_and_follower(script)
+        term = script.world.term()
+        _, follower = leader_and_follower(script)
         script.machine(follower).process.hang(True)
         assert not script.within(19, lambda: follower not in script.members())
         assert script.within(20, lambda: follower not in script.members())
-        assert any("has not returned" in reason.message for reason in health.evaluate(core))
+        assert any("has not returned" in reason.message for reason in term.health.evaluate())
         script.machine(follower).process.hang(False)
         assert script.goes_on()
-        assert "disk_error" not in {reason.code for reason in health.evaluate(core)}
+        assert "disk_error" not in {reason.code for reason in term.health.evaluate()}
 
 
 def test_leader_can_be_drained_while_a_followers_disk_hangs() -> None:

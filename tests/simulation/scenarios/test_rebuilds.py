@@ -11,7 +11,6 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted
-from curve_storage.mds import health
 from curve_storage.mds.view.model import ClusterView
 from curve_storage.units import CHUNK_SIZE, KiB, MiB
 from tests.simulation.cluster.scripted import Script, drain, scripted
@@ -134,7 +133,7 @@ def test_writes_continue_when_the_only_spare_disk_is_too_small(drained: bool, re
         else:
             lose_a_follower(script)
         assert script.goes_on(60)
-        assert reason in {each.code for each in health.evaluate(core)}
+        assert reason in {each.code for each in script.world.term().health.evaluate()}
         large = add_disk(script, 40)
         assert script.within(20, lambda: large.host.member_id in script.members())
 

@@ -254,7 +254,7 @@ async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layer
     for number in range(100):
         taken[str(number)] = await writer.take_snapshot(str(number))
         await asyncio.sleep(0.2)
-    await admin.until("the layers are charged", lambda: admin.world.term().context.ledger.totals("default").held)
+    await admin.until("the layers are charged", lambda: admin.world.term().space.ledger.totals("default").held)
     assert admin.count_layers() > 300
     for name in rng.sample(sorted(taken), len(taken)):
         assert await writer.last_write_in(name) == taken[name]
@@ -262,7 +262,7 @@ async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layer
         await asyncio.sleep(0.2)
     await admin.until("no layer is left", lambda: not admin.count_layers())
     await admin.world.term().meter.measure_all()
-    assert admin.world.term().context.provisioned_bytes("default") == 2 * GiB
+    assert admin.world.term().space.provisioned_bytes("default") == 2 * GiB
     await writer.take_snapshot("last")
     await writer.stop()
 

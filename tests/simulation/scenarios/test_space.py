@@ -17,11 +17,11 @@ def test_purged_volume_keeps_only_what_its_snapshot_needs() -> None:
         await admin.delete("/v", keep_snapshots=True)
         await admin.until("one chunk is left on each disk", lambda: len(admin.chunk_files()) == 3)
         await admin.world.term().meter.measure_all()
-        assert admin.world.term().context.provisioned_bytes("default") == CHUNK_SIZE
+        assert admin.world.term().space.provisioned_bytes("default") == CHUNK_SIZE
         await admin.clone("/v@s", "/c")
         await admin.expect({"/v@s": "a...", "/c": "a..."})
         await admin.world.term().meter.measure_all()
-        assert admin.world.term().context.provisioned_bytes("default") == 2 * GiB
+        assert admin.world.term().space.provisioned_bytes("default") == 2 * GiB
         await admin.check_nothing_leaks()
 
     run_scenario(scenario)
@@ -39,7 +39,7 @@ def test_volume_whose_snapshot_takes_promised_space_waits_and_its_neighbour_does
         await device.write(0, b"b" * BLOCK_SIZE)
         for chunk in range(7):
             await neighbour.write(chunk * CHUNK_SIZE, b"n" * BLOCK_SIZE)
-        await admin.until("the reserve applies", lambda: admin.world.term().context.space_reserve.volumes)
+        await admin.until("the reserve applies", lambda: admin.world.term().meter.reserve.volumes)
         await asyncio.sleep(2)
         waiting = asyncio.create_task(device.write(CHUNK_SIZE, b"c" * BLOCK_SIZE))
         async with asyncio.timeout(5):

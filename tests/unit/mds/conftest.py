@@ -19,7 +19,6 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
 from curve_storage.mds.topology.metadata_version import MetadataMark
-from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.model.feature_level import LEVEL
@@ -232,13 +231,13 @@ class MiniCluster:
         for _ in range(rounds):
             await self.beats()
             busy = self.term.scheduler_loop.run_once() or self.term.context.operations.running
-            if not await grow_pools(self.term.context) and not busy:
+            if not await self.term.pool_growth.grow_pools() and not busy:
                 await self.beats()
                 return
 
     def words(self) -> tuple[str, list[str]]:
         """Return the cluster health and its reason codes."""
-        reasons = health.evaluate(self.term.context)
+        reasons = self.term.health.evaluate()
         return health.overall_health(reasons), [reason.code for reason in reasons]
 
     async def with_pool(self, disks: int = 3, copysets: int = 6, capacity: int = 100 * GiB, **more: int) -> None:

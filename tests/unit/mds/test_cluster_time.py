@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.mds import health
 from curve_storage.mds.view.cluster_time import ClusterClock, majority_offset
 from curve_storage.units import GiB
 
@@ -87,7 +86,7 @@ async def test_mds_clock_a_year_ahead_does_not_purge_trash(pooled: Cluster) -> N
         await tell(pooled, -YEAR_MS)
         await pooled.term.garbage_collector.run_once()
     assert volume.id in pooled.term.context.tables.entries
-    (reason,) = health.evaluate(pooled.term.context)
+    (reason,) = pooled.term.health.evaluate()
     assert reason.code == "clock_wrong" and "leading MDS (m1) is 31536000 s ahead" in reason.message
     pooled.clock.advance(pooled.config.trash_retention + 1)
     await tell(pooled, -YEAR_MS)
@@ -109,9 +108,9 @@ async def test_chunkservers_receive_cluster_time_once_it_is_known(pooled: Cluste
 async def test_health_names_server_with_wrong_clock(pooled: Cluster) -> None:
     await tell(pooled, 0)
     await tell(pooled, 7_200_000, pooled.disks[1:2])
-    (reason,) = health.evaluate(pooled.term.context)
+    (reason,) = pooled.term.health.evaluate()
     assert reason.code == "clock_wrong" and "server server-2 is 7200 s ahead of the others" in reason.message
-    assert pooled.term.context.time.correction == 0
+    assert pooled.term.context.clock.correction == 0
 
 
 async def test_one_reporting_chunkserver_alone_does_not_set_cluster_time(pooled: Cluster) -> None:
@@ -121,7 +120,7 @@ async def test_one_reporting_chunkserver_alone_does_not_set_cluster_time(pooled:
     await tell(pooled, YEAR_MS, pooled.disks[2:])
     await pooled.term.garbage_collector.run_once()
     assert volume.id in pooled.term.context.tables.entries, "it is in the trash for its time"
-    assert pooled.term.context.time.correction == 0
+    assert pooled.term.context.clock.correction == 0
 
 
 async def test_trash_is_not_purged_while_clocks_disagree(pooled: Cluster) -> None:

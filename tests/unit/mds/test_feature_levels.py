@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.mds import feature_level, health
+from curve_storage.mds import feature_level
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.topology.registry import Registration
@@ -151,7 +151,7 @@ def test_level_that_a_daemon_has_learned_never_decreases() -> None:
 
 async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:  # type: ignore[no-untyped-def]
     core = pooled.term.context
-    assert health.count_copysets(core).healthy == 6
+    assert pooled.term.health.count_copysets().healthy == 6
     disk = pooled.disks[0]
     why = "log entry 7: command 9 of format 1 is not known to this version"
     for key, replica in disk.replicas.items():
@@ -163,10 +163,10 @@ async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:
     disk.replicas = kept
     for each in pooled.disks:
         await each.beat(obey=False)
-    (reason,) = [reason for reason in health.evaluate(core) if reason.code == "replica_halted"]
+    (reason,) = [reason for reason in pooled.term.health.evaluate() if reason.code == "replica_halted"]
     assert f"6 replicas on chunkserver {disk.id}" in reason.message and "2025-12-17" in reason.message
     assert why in reason.message and "Upgrade their daemon" in reason.message
-    assert (health.count_copysets(core).healthy, health.count_copysets(core).available) == (0, 6)
+    assert (pooled.term.health.count_copysets().healthy, pooled.term.health.count_copysets().available) == (0, 6)
     assert not core.monitor.lost(next(iter(core.tables.copysets.values())), core.clock.monotonic()), (
         "nothing is rebuilt"
     )

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from curve_storage.mds import health
 from curve_storage.mds.view.builder import PENDING, READWRITE
 from curve_storage.mds.view.reports import OnlineState, ReplicaReport
 
@@ -29,7 +28,7 @@ async def test_health_state_follows_chunkserver_failures(pooled: Cluster) -> Non
     await pooled.beats(6)
     word, codes = pooled.words()
     assert word == "unavailable" and codes[0] == "copyset_unavailable"
-    for reason in health.evaluate(pooled.term.context):
+    for reason in pooled.term.health.evaluate():
         assert len(reason.message) > 20
     for disk in pooled.disks:
         disk.up = True
@@ -44,7 +43,7 @@ async def test_drain_without_target_is_reported_as_stuck(pooled: Cluster) -> Non
     await pooled.term.topology.set_state(2, PENDING)
     await pooled.drive()
     assert pooled.words() == ("degraded", ["drain_stuck"])
-    (reason,) = health.evaluate(pooled.term.context)
+    (reason,) = pooled.term.health.evaluate()
     assert "chunkserver 2 " in reason.message and "curve chunkserver activate 2" in reason.message
     await pooled.term.topology.set_state(2, READWRITE)
     assert pooled.words() == ("healthy", [])
@@ -72,7 +71,7 @@ async def test_lost_disk_being_drained_is_reported_as_draining(cluster: Cluster)
     cluster.disks[0].up = False
     await cluster.beats(6)
     await cluster.term.topology.set_state(1, PENDING)
-    (reason,) = health.evaluate(cluster.term.context)
+    (reason,) = cluster.term.health.evaluate()
     assert reason.code == "chunkserver_unstable"
     assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
 
@@ -84,11 +83,11 @@ async def test_rebuild_is_announced_only_if_a_disk_can_take_the_replicas(
     await cluster.with_pool(disks=disks, copysets=4)
     cluster.lose(cluster.disks[0])
     await cluster.beats(6)
-    (reason,) = health.evaluate(cluster.term.context)
+    (reason,) = cluster.term.health.evaluate()
     assert ("rebuilt elsewhere" in reason.message) == is_possible
     assert ("cannot be rebuilt, because no other disk" in reason.message) != is_possible
     await cluster.beats(700)
-    reasons = {reason.code: reason.message for reason in health.evaluate(cluster.term.context)}
+    reasons = {reason.code: reason.message for reason in cluster.term.health.evaluate()}
     assert ("not being moved" in reasons["chunkserver_offline"]) == ("recovery_stuck" in reasons) != is_possible
 
 
@@ -109,9 +108,9 @@ async def test_disabled_scheduler_is_reported_only_when_it_blocks_recovery(clust
     lost = cluster.disks[0]
     cluster.lose(lost)
     await cluster.beats(6)
-    assert not any("rebuilt elsewhere" in reason.message for reason in health.evaluate(cluster.term.context))
+    assert not any("rebuilt elsewhere" in reason.message for reason in cluster.term.health.evaluate())
     await cluster.beats(700)
-    reasons = {reason.code: reason.message for reason in health.evaluate(cluster.term.context)}
+    reasons = {reason.code: reason.message for reason in cluster.term.health.evaluate()}
     assert "not being moved" in reasons["chunkserver_offline"]
     assert "curve scheduler enable recover" in reasons["scheduler_off"]
     await cluster.term.scheduler_loop.set_enabled("recover", True)

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated, Unavailable
-from curve_storage.mds import health
 from curve_storage.mds.state.records import PoolRecord, decode
 from curve_storage.mds.topology.heartbeat import OrderKind
 from curve_storage.mds.topology.registry import Registration
@@ -332,7 +331,7 @@ async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
     await cluster.lead()
     await fail(week + 4)
     assert admin() == PENDING and not cluster.term.context.tables.copysets_of.get(bad.id)
-    (reason,) = health.evaluate(cluster.term.context)
+    (reason,) = cluster.term.health.evaluate()
     assert reason.code == "disk_error" and "failed 3 times" in reason.message
     assert f"curve chunkserver activate {bad.id}" in reason.message
     await cluster.term.topology.retire_drained()
@@ -352,14 +351,18 @@ async def test_simultaneous_failure_of_all_disks_drains_none(cluster: Cluster) -
     await cluster.drive()
     core = cluster.term.context
     assert {record.admin for record in core.tables.chunkservers.values()} == {READWRITE}
-    assert ["Other disks failed at the same time" in reason.message for reason in health.evaluate(core)] == [True] * 6
+    assert ["Other disks failed at the same time" in reason.message for reason in cluster.term.health.evaluate()] == [
+        True
+    ] * 6
     for at in (10_000_000, 20_000_000, 30_000_000):
         cluster.disks[0].state = ServerReport(failed_ms=at, failure="I/O error")
         await cluster.disks[0].beat()
     assert core.tables.chunkservers[cluster.disks[0].id].admin == PENDING, "it goes on alone"
     cluster.clock.advance(8 * 86_400 - cluster.clock.wall())
     await cluster.drive()
-    assert len([reason for reason in health.evaluate(core) if "Other disks failed" in reason.message]) == 0, "long past"
+    assert len([reason for reason in cluster.term.health.evaluate() if "Other disks failed" in reason.message]) == 0, (
+        "long past"
+    )
 
 
 async def test_administrator_can_reactivate_failed_disk(cluster: Cluster) -> None:

@@ -9,12 +9,9 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotLeader
-from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.records import DELETING, META, PoolRecord, SegmentRecord, SnapshotRecord, pack_ids
-from curve_storage.mds.topology.pool_abandonment import abandon_pool
-from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import GiB
@@ -53,7 +50,7 @@ async def test_local_pool_refuses_what_needs_several_nodes(pooled: Any) -> None:
     with pytest.raises(InvalidArgument, match="cannot share"):
         await term.attachments.attach_shared("/a", 0, node="a", explicit=False, read_only=False, timeout=1)
     with pytest.raises(FailedPrecondition, match="not a local pool"):
-        await abandon_pool(term.context, term.namespace, "default")
+        await term.pool_abandonment.abandon_pool("default")
 
 
 async def test_lost_disk_has_one_reason_that_names_its_claims(pooled: Any) -> None:
@@ -61,7 +58,7 @@ async def test_lost_disk_has_one_reason_that_names_its_claims(pooled: Any) -> No
     volume = await pooled.term.namespace.create_volume("/a", GiB, pool=POOL, labels={CLAIM_LABEL: "db/data-0"})
     await pooled.term.namespace.create_volume("/b", GiB)
     await lose_last_disk(pooled)
-    (reason,) = health.evaluate(pooled.term.context)
+    (reason,) = pooled.term.health.evaluate()
     assert pooled.words() == ("degraded", ["local_volumes_unavailable"])
     assert (reason.pool_id, reason.volume_ids) == (pool.id, (volume.id,))
     assert "PVC db/data-0" in reason.message and f"curve pool abandon {POOL}" in reason.message
@@ -82,16 +79,16 @@ async def test_abandonment_resumes_after_a_failover_at_every_commit(pooled: Any)
 
         pooled.store.commit = commit
         try:
-            await abandon_pool(term.context, term.namespace, POOL)
+            await term.pool_abandonment.abandon_pool(POOL)
             break
         except NotLeader:
             term = await pooled.lead()
         await pooled.beats(12)
         tables = term.context.tables
         assert tables.segments or all(each.status == DELETING for each in tables.entries.values())
-        assert any("curve pool abandon" in each.message for each in health.evaluate(term.context))
-        await abandon_pool(term.context, term.namespace, POOL)
-        assert not (tables.entries or tables.segments or tables.snapshots or term.context.provisioned_bytes(POOL))
+        assert any("curve pool abandon" in each.message for each in term.health.evaluate())
+        await term.pool_abandonment.abandon_pool(POOL)
+        assert not (tables.entries or tables.segments or tables.snapshots or term.space.provisioned_bytes(POOL))
         assert pooled.words() == ("healthy", [])
     assert step >= 7
 
@@ -100,17 +97,16 @@ async def test_repeated_request_spares_a_later_pool_of_the_same_name(pooled: Any
     first = await add_local_pool(pooled)
     term = pooled.term
     await lose_last_disk(pooled)
-    await abandon_pool(term.context, term.namespace, POOL, first.id)
+    await term.pool_abandonment.abandon_pool(POOL, first.id)
     second = await add_local_pool(pooled)
     await lose_last_disk(pooled)
-    await abandon_pool(term.context, term.namespace, POOL, first.id)
-    assert term.context.find_pool(POOL) == second
+    await term.pool_abandonment.abandon_pool(POOL, first.id)
+    assert term.pools.find_pool(POOL) == second
 
 
 @pytest.mark.slow
 async def test_periodic_work_is_cheap_with_500_local_pools(pooled: Any) -> None:
     term = pooled.term
-    context = pooled.term.context
     # The fake disks recompute all reports after each order.
     sync = pooled.sync
     pooled.sync = lambda: None
@@ -125,9 +121,9 @@ async def test_periodic_work_is_cheap_with_500_local_pools(pooled: Any) -> None:
     metrics = MdsMetrics(lambda: term, lambda: True)
     began = time.process_time()
     assert pooled.words() == ("degraded", ["local_volumes_unavailable"])
-    assert len(convert.pools(context)) == 501
+    assert len(convert.pools(pooled.term)) == 501
     term.scheduler_loop.run_once()
-    assert not await grow_pools(context)
+    assert not await pooled.term.pool_growth.grow_pools()
     await term.garbage_collector.limit_trashed_segments()
     assert sum("curve_volume_local_fault" in str(each) for each in metrics.samples()) == 1
     print(seconds := time.process_time() - began)

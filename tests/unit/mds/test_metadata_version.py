@@ -12,7 +12,6 @@ from curve_storage.clock import ManualClock
 from curve_storage.errors import FailedPrecondition, Fenced, NoSpace, Unauthenticated, Unavailable
 from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.health import evaluate
 from curve_storage.mds.topology.metadata_version import KEPT_TERMS, MetadataMark, is_from_lost_history
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
@@ -63,7 +62,7 @@ async def refused(cluster: Cluster, path: str) -> None:
         with pytest.raises(Unavailable, match="older than the data"):
             await work
     assert cluster.pairs == stored
-    (reason,) = evaluate(cluster.term.context)
+    (reason,) = cluster.term.health.evaluate()
     assert reason.critical
     assert "newest data directory" in reason.message
 
@@ -384,7 +383,7 @@ async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster
         # Simulate a restart of the chunkserver.
         await disk.register()
     await cluster.beats(12)
-    assert not any(reason.critical for reason in evaluate(cluster.term.context))
+    assert not any(reason.critical for reason in cluster.term.health.evaluate())
 
 
 async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Cluster) -> None:

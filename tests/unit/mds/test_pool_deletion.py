@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.mds.restore.pools import unrecorded
 from curve_storage.mds.state.records import SegmentRecord, pack_ids
-from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.units import GiB
 
 
@@ -21,9 +20,9 @@ def holders(cluster: Any, pool: int) -> set[int]:
 async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any) -> None:
     pool = await pooled.add_pool("second")
     await pooled.term.namespace.create_volume("/a", GiB)
-    await delete_pool(pooled.term.context, "second")
+    await pooled.term.pool_deletion.delete_pool("second")
     # Deletion is idempotent.
-    await delete_pool(pooled.term.context, "second")
+    await pooled.term.pool_deletion.delete_pool("second")
     assert len(holders(pooled, pool.id)) == 3
     assert not unrecorded(pooled.term.context.tables, pooled.term.context.monitor), (
         "a restore would bring the pool back"
@@ -39,23 +38,23 @@ async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any)
 async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     core = pooled.term.context
     with pytest.raises(NotFound):
-        await delete_pool(core, "other")
+        await pooled.term.pool_deletion.delete_pool("other")
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     with pytest.raises(InUse, match="such as /a"):
-        await delete_pool(core, "default")
+        await pooled.term.pool_deletion.delete_pool("default")
     await pooled.term.namespace.delete("/a", 0, force=False)
     with pytest.raises(InUse, match="such as /a"):
-        await delete_pool(core, "default")
+        await pooled.term.pool_deletion.delete_pool("default")
     pool = await pooled.add_pool("second")
-    with core.reserve_space("second", GiB), pytest.raises(InUse):
-        await delete_pool(core, "second")
-    with core.allocating_in(pool.id), pytest.raises(InUse, match="data in it"):
-        await delete_pool(core, "second")
+    with pooled.term.space.reserve_space("second", GiB), pytest.raises(InUse):
+        await pooled.term.pool_deletion.delete_pool("second")
+    with pooled.term.pools.allocating_in(pool.id), pytest.raises(InUse, match="data in it"):
+        await pooled.term.pool_deletion.delete_pool("second")
     await core.state.commit(
         SegmentRecord(volume=volume.id, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1]))
     )
     with pytest.raises(InUse, match="data in it"):
-        await delete_pool(core, "second")
+        await pooled.term.pool_deletion.delete_pool("second")
 
 
 async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(pooled: Any) -> None:
@@ -64,5 +63,5 @@ async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(po
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):
         await pooled.term.topology.create_pool("second", copysets=4)
-    await delete_pool(core, "second")
+    await pooled.term.pool_deletion.delete_pool("second")
     assert pool.id not in core.tables.pools

@@ -12,8 +12,6 @@ import pytest
 from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import META
-from curve_storage.mds.topology.pool_deletion import delete_pool
-from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.view.builder import PENDING, build_view
 from curve_storage.mds.view.reports import DiskState, ReplicaReport
 from curve_storage.units import GiB
@@ -88,7 +86,7 @@ async def test_replicas_of_a_grown_pool_stay_small() -> None:
     await cluster.fill(0.75)
     assert max(group.size for group in cluster.groups.values()) <= 8 * GiB
     assert min(len(disk.replicas) for disk in cluster.disks.values()) >= 18
-    assert min(map(cluster.context.scatter_width, cluster.disks)) >= 10
+    assert min(map(cluster.term.context.tables.scatter_width, cluster.disks)) >= 10
 
 
 async def test_allocated_but_unwritten_space_does_not_move_replicas() -> None:
@@ -118,9 +116,9 @@ async def outgrown(cluster: MiniCluster, added: int = 3, kind: int = 0, copysets
 async def test_pool_grows_unless_its_size_is_fixed(cluster: MiniCluster, kind: int, copysets: int, result: int) -> None:
     await outgrown(cluster, kind=kind, copysets=copysets)
     await cluster.drive()
-    (pool,) = convert.pools(cluster.term.context)
+    (pool,) = convert.pools(cluster.term)
     assert pool.copysets == pool.copysets_healthy == result
-    assert await grow_pools(cluster.term.context) == 0
+    assert await cluster.term.pool_growth.grow_pools() == 0
     assert (await cluster.term.topology.create_pool("default", kind=kind, copysets=copysets)).copysets == result
 
 
@@ -139,7 +137,7 @@ async def test_next_mds_completes_an_interrupted_growth(cluster: MiniCluster, ap
 
     cluster.store.commit = second_fails
     with pytest.raises((Unavailable, NotLeader)):
-        await grow_pools(cluster.term.context)
+        await cluster.term.pool_growth.grow_pools()
     tables = (await cluster.lead()).context.tables
     before = dict(tables.copysets)
     assert tables.pools[1].complete and 24 < tables.pools[1].copysets == len(before) < 240
@@ -149,7 +147,7 @@ async def test_next_mds_completes_an_interrupted_growth(cluster: MiniCluster, ap
         for disk in cluster.disks:
             await disk.beat(obey=False)
     cluster.clock.advance(1)
-    await grow_pools(cluster.term.context)
+    await cluster.term.pool_growth.grow_pools()
     assert tables.pools[1].copysets == len(tables.copysets) == 240
     assert all(set(tables.copysets[key].members) == set(record.members) for key, record in before.items())
 
@@ -158,7 +156,7 @@ async def test_new_copysets_get_no_segments_and_cause_no_outage_until_they_have_
     await outgrown(cluster)
     volume = await cluster.term.namespace.create_volume("/a", GiB)
     old = set(cluster.term.context.tables.copysets)
-    assert await grow_pools(cluster.term.context) == 24
+    assert await cluster.term.pool_growth.grow_pools() == 24
     for key, record in cluster.term.context.tables.copysets.items():
         for member in record.members if key not in old else ():
             cluster.disks[member - 1].replicas[key] = ReplicaReport(False, 0, 1, record.members)
@@ -174,9 +172,13 @@ async def test_new_copysets_get_no_segments_and_cause_no_outage_until_they_have_
 async def test_growth_is_dropped_if_the_topology_changes_during_its_planning(cluster: MiniCluster, change: str) -> None:
     await outgrown(cluster)
     context = cluster.term.context
-    growth = asyncio.create_task(grow_pools(context))
+    growth = asyncio.create_task(cluster.term.pool_growth.grow_pools())
     await asyncio.sleep(0)
-    await (delete_pool(context, "default") if change == "delete" else cluster.term.topology.set_state(4, PENDING))
+    await (
+        cluster.term.pool_deletion.delete_pool("default")
+        if change == "delete"
+        else cluster.term.topology.set_state(4, PENDING)
+    )
     assert await growth == 0
     assert len(context.tables.copysets) == (0 if change == "delete" else 24)
 
@@ -186,7 +188,7 @@ async def test_new_copysets_avoid_full_and_silent_disks(cluster: MiniCluster) ->
     cluster.disks[0].state = replace(cluster.disks[0].state, disk=DiskState.FULL)
     cluster.disks[4].up = False
     await cluster.beats(6)
-    assert await grow_pools(cluster.term.context) == 16
+    assert await cluster.term.pool_growth.grow_pools() == 16
     held = cluster.term.context.tables.copysets_of
     assert len(held[1]) == 24 and 5 not in held
 
@@ -200,10 +202,10 @@ async def test_growth_waits_for_a_machine_without_which_replicas_would_share_one
         await context.state.commit(msgspec.structs.replace(record, server=f"machine-{record.id % 3}"))
     cluster.disks[0].up = cluster.disks[3].up = False
     await cluster.beats(11)
-    assert await grow_pools(context) == 0
+    assert await cluster.term.pool_growth.grow_pools() == 0
     cluster.disks[0].up = cluster.disks[3].up = True
     await cluster.beats(11)
-    assert await grow_pools(context) == 24
+    assert await cluster.term.pool_growth.grow_pools() == 24
     assert all(len({member % 3 for member in each.members}) == 3 for each in context.tables.copysets.values())
 
 
@@ -211,7 +213,7 @@ async def test_restored_metadata_does_not_reuse_the_ids_of_copysets_that_it_may_
     await outgrown(cluster)
     context = cluster.term.context
     await context.state.commit(msgspec.structs.replace(context.tables.cluster, restored_ms=1))
-    assert await grow_pools(context) == 24
+    assert await cluster.term.pool_growth.grow_pools() == 24
     assert not any(24 < number <= 100_000 for _, number in context.tables.copysets)
 
 
@@ -225,7 +227,7 @@ async def test_scatter_width_follows_the_copysets(cluster: MiniCluster) -> None:
 
     assert widths() == [2, 2, 2, 0, 0, 0]
     await cluster.drive()
-    assert widths() == [4] * 6 and convert.pools(context)[0].scatter_width == 4
+    assert widths() == [4] * 6 and convert.pools(cluster.term)[0].scatter_width == 4
 
 
 async def test_only_writable_disk_of_a_zone_does_not_get_too_many_copysets(cluster: MiniCluster) -> None:
@@ -236,12 +238,12 @@ async def test_only_writable_disk_of_a_zone_does_not_get_too_many_copysets(clust
         disk.state = replace(disk.state, disk=DiskState.FULL)
     await cluster.beats(11)
     context = cluster.term.context
-    assert await grow_pools(context) and not await grow_pools(context)
+    assert await cluster.term.pool_growth.grow_pools() and not await cluster.term.pool_growth.grow_pools()
     assert len(context.tables.copysets_of[1]) <= 8 * 24
     for disk in cluster.disks:
         disk.state = replace(disk.state, disk=DiskState.NORMAL)
     await cluster.beats()
-    await grow_pools(context)
+    await cluster.term.pool_growth.grow_pools()
     assert len(context.tables.copysets_of[1]) <= 8 * 24
     assert len(context.tables.copysets) == 45 * 8
 

@@ -44,8 +44,8 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
 
     await topology.create_pool("fs_meta", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):
-        core.unprovisioned_bytes("default")
-    assert [pool.left for pool in convert.pools(core)] == [0]
+        cluster.term.space.unprovisioned_bytes("default")
+    assert [pool.left for pool in convert.pools(cluster.term)] == [0]
     await topology.create_pool("default", copysets=6)
     with pytest.raises(AlreadyExists, match="kind"):
         await topology.create_pool("fs_meta", copysets=4)
@@ -53,8 +53,12 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     pools = {pool.name: pool for pool in core.tables.pools.values()}
     assert set(core.members_of_pool(pools["default"])) <= blocks
     assert set(core.members_of_pool(pools["fs_meta"])) <= metas
-    assert core.unprovisioned_bytes("default") == core.pool_capacity(pools["default"]) < 400 * GiB
-    assert [pool.kind for pool in convert.pools(core)] == [META, BLOCK]
+    assert (
+        cluster.term.space.unprovisioned_bytes("default")
+        == cluster.term.space.pool_capacity(pools["default"])
+        < 400 * GiB
+    )
+    assert [pool.kind for pool in convert.pools(cluster.term)] == [META, BLOCK]
 
     # Lose one disk of each kind permanently. Its replicas must move to disks of the same kind, even if disks of the
     # other kind have more free space.

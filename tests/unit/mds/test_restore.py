@@ -23,7 +23,7 @@ from curve_storage.errors import (
     NotLeader,
     Unavailable,
 )
-from curve_storage.mds import feature_level, health
+from curve_storage.mds import feature_level
 from curve_storage.mds.restore import filesystems, load_backup, procedure
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.segments import SegmentLayout
@@ -42,7 +42,6 @@ from curve_storage.mds.state.records import (
     pack_ids,
 )
 from curve_storage.mds.state.tables import Tables
-from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING, RETIRED
 from curve_storage.mds.view.reports import DiskState
@@ -150,8 +149,8 @@ class RestoreHarness:
         await cluster.beats(2)
         cluster.pairs.clear()
         await cluster.lead()
-        await load_backup.load(
-            self.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
+        await self.term.restore.load(
+            load_backup.verify_backup(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
         )
         await cluster.lead()
         for disk in cluster.disks:
@@ -439,7 +438,7 @@ async def test_restore_does_not_lower_the_feature_level(
     backup = dict(scene.cluster.pairs)
     if known_to == "etcd":
         await scene.term.context.state.commit(LevelRecord(level=LEVEL + 1))
-        await load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1))
+        await scene.term.restore.load(load_backup.verify_backup(backup), backup, RestoreRecord(id=1))
         await scene.cluster.lead()
     else:
         scene.level = LEVEL + 1
@@ -484,13 +483,13 @@ async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene
     assert scene.found == [("chunkserver_gone", 1), ("pool_found", pool.id)]
     await cluster.add_disks(1)
     assert cluster.disks[-1].id > 1000 and (await cluster.add_pool("third")).id > 1000
-    assert scene.term.context.require_pool("second").id == pool.id
+    assert scene.term.pools.require_pool("second").id == pool.id
 
 
 async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene: RestoreHarness) -> None:
     old = await scene.cluster.add_pool("second")
     backup = dict(scene.cluster.pairs)
-    await delete_pool(scene.term.context, "second")
+    await scene.term.pool_deletion.delete_pool("second")
     new = await scene.cluster.add_pool("second")
     await scene.restore(backup, skip=True)
     names = {pool.id: pool.name for pool in scene.term.context.tables.pools.values()}
@@ -503,7 +502,7 @@ async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: Restore
     for disk in cluster.disks[1:]:
         disk.up = False
     waiting = asyncio.create_task(scene.restore(backup))
-    while "--skip-unreachable" not in scene.term.context.restore_status:
+    while "--skip-unreachable" not in scene.term.restore.status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
     waiting.cancel()
@@ -553,7 +552,7 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
 ) -> None:
     backup, volume = await hide_copyset(scene, disks_in_backup=disks != "added later")
     waiting = asyncio.create_task(scene.restore(backup))
-    while "chunkservers 4, 5, 6" not in scene.term.context.restore_status:
+    while "chunkservers 4, 5, 6" not in scene.term.restore.status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
     if disks == "one reports a failure":
@@ -586,7 +585,7 @@ async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a
     for disk in cluster.disks[3:]:
         disk.up = False
     waiting = asyncio.create_task(scene.restore(backup))
-    while f"chunkservers {', '.join(map(str, members))}, which" not in scene.term.context.restore_status:
+    while f"chunkservers {', '.join(map(str, members))}, which" not in scene.term.restore.status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
     await cluster.add_disks(1)
@@ -630,10 +629,10 @@ async def test_skipped_copyset_is_reported_and_kept_until_another_restore_adopts
     # Chunkserver 5 alone cannot elect a leader.
     for returning in ((5,), (4, 6)):
         await start_disks(cluster, *returning)
-        (reason,) = [each for each in health.evaluate(scene.term.context) if each.code == "restore_findings"]
+        (reason,) = [each for each in scene.term.health.evaluate() if each.code == "restore_findings"]
         assert "1/9" in reason.message and "--in-place" in reason.message
     with pytest.raises(FailedPrecondition, match="1/9"):
-        await delete_pool(scene.term.context, "default")
+        await scene.term.pool_deletion.delete_pool("default")
     assert cluster.holders[1, 9] == {4, 5, 6}
     await scene.restore(dict(cluster.pairs))
     assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and cluster.words() == ("healthy", [])
@@ -658,12 +657,12 @@ async def test_partially_restored_backup_is_never_served(scene: RestoreHarness, 
         await scene.term.namespace.delete(f"/d{number}", 0, force=False)
     await scene.term.namespace.create_directory("/d0")
     await scene.interrupt(
-        load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1)), commits
+        scene.term.restore.load(load_backup.verify_backup(backup), backup, RestoreRecord(id=1)), commits
     )
     assert cluster.words() == ("unavailable", ["metadata_restoring"])
     with pytest.raises(Unavailable, match="interrupted"):
         await scene.term.version_guard.wait_confirmed(0)
-    await load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=2))
+    await scene.term.restore.load(load_backup.verify_backup(backup), backup, RestoreRecord(id=2))
     await cluster.lead()
     assert len(scene.term.context.tables.entries) == 101
 
@@ -753,7 +752,7 @@ async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: 
     await scene.term.context.state.commit(RestoreRecord(id=1))
     term = await cluster.lead(settled=leading.wait)
     restoring = asyncio.create_task(term.restore.run())
-    while "chunkservers" not in term.context.restore_status:
+    while "chunkservers" not in term.restore.status:
         await asyncio.sleep(0)
     cluster.clock.advance(20)
     await asyncio.sleep(0.3)
@@ -761,7 +760,7 @@ async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: 
     leading.set()
     await asyncio.sleep(0.05)
     restoring.cancel()
-    assert term.context.restore_status.startswith("waiting for chunkservers to report")
+    assert term.restore.status.startswith("waiting for chunkservers to report")
 
 
 async def test_incomplete_fence_keeps_the_attachment_exclusive(scene: RestoreHarness) -> None:

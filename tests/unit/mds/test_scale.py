@@ -8,7 +8,7 @@ import random
 import msgspec
 import pytest
 
-from curve_storage.mds import copyset_survey, health, scheduler_loop
+from curve_storage.mds import copyset_survey, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.metrics import MdsMetrics
@@ -244,7 +244,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
         for key, (_, members) in cluster.groups.items():
             if key[0] == pool:
                 assert all(led.get(m, 0) >= led[cluster.leader[key]] - 1 for m in members), "a leader could move"
-    assert not [r for r in health.evaluate(core) if r.code.startswith("copyset")]
+    assert not [r for r in cluster.term.health.evaluate() if r.code.startswith("copyset")]
     # No chunkserver may keep a replica of a copyset that it has left.
     for number in using:
         assert cluster.held.get(number, set()) == {k for k, (_, members) in cluster.groups.items() if number in members}
@@ -262,11 +262,11 @@ async def test_indexes_match_full_scan(seed: int) -> None:
         whole = [key for key, r in core.tables.copysets.items() if core.monitor.is_healthy(r, now, replicas[key[0]])]
         available = [r for r in core.tables.copysets.values() if core.monitor.is_available(r, now, allow_handover=True)]
         assert noticed | set(whole) == core.tables.copysets.keys()
-        counts = health.count_copysets(core)
+        counts = cluster.term.health.count_copysets()
         assert (counts.healthy, counts.available) == (len(whole), len(available))
-        for pool in convert.pools(core):
+        for pool in convert.pools(cluster.term):
             assert pool.copysets_healthy == len([key for key in whole if key[0] == pool.id])
-            assert pool == convert.pool(core, core.tables.pools[pool.id])
+            assert pool == convert.pool(cluster.term, core.tables.pools[pool.id])
         for found, expected in zip(wanted(lazy(cluster)), wanted(plain(cluster)), strict=True):
             assert [str(step.copyset) + str(step) for step in found] == [
                 str(step.copyset) + str(step) for step in expected
@@ -388,12 +388,11 @@ async def test_background_run_lets_other_tasks_run(monkeypatch: pytest.MonkeyPat
 
 async def test_health_is_evaluated_in_parts_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, *_ = await scrambled(1, 6, 5, 12)
-    core = cluster.term.context
-    at_once = copyset_survey.take_at_once(core)
+    at_once = cluster.term.surveyor.take_at_once()
     assert at_once.not_healthy > 10
     monkeypatch.setattr(copyset_survey, "COPYSETS_PER_PART", 5)
     with count_per_step(monkeypatch, LazyCopysetViews, "_build") as examined:
-        assert await copyset_survey.take(core) == at_once
+        assert await cluster.term.surveyor.take() == at_once
         assert b"curve_mds_copysets" in await MdsMetrics(lambda: cluster.term, lambda: True).render()
     assert 0 < max(examined) <= 10 < sum(examined)
 

@@ -162,7 +162,7 @@ async def test_purged_volume_keeps_its_chunks_until_its_last_snapshot_goes(poole
     term = pooled.term
     await term.namespace.delete("/v", 0, force=True, keep_snapshots=True)
     assert await term.garbage_collector.run_once() == 0
-    assert term.snapshots.find("/v", 0, 0, "s") == snapshot and term.context.provisioned_bytes("default") == GiB
+    assert term.snapshots.find("/v", 0, 0, "s") == snapshot and term.space.provisioned_bytes("default") == GiB
     await term.snapshots.delete([snapshot])
     assert await term.garbage_collector.run_once() == 1
 

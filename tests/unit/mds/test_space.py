@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolFull, SnapshotSpaceFull, Unavailable
-from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
@@ -74,11 +73,11 @@ class Pool:
         self.cluster.disks[0].used = int(self.cluster.disks[0].capacity * full)
         await self.cluster.beats()
         await self.term.meter.run_once()
-        return sorted(self.tables.entries[each].name for each in self.term.context.space_reserve.volumes)
+        return sorted(self.tables.entries[each].name for each in self.term.meter.reserve.volumes)
 
     @property
     def charged(self) -> float:
-        return self.term.context.provisioned_bytes("default") / GiB
+        return self.term.space.provisioned_bytes("default") / GiB
 
 
 @pytest.fixture
@@ -271,11 +270,11 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
 
 async def test_pool_reports_the_space_that_returns_after_an_outage(pool: Pool) -> None:
     await pool.create("a-data", 10, 1)
-    (before,) = convert.pools(pool.term.context)
+    (before,) = convert.pools(pool.term)
     for disk in pool.cluster.disks[1:]:
         disk.up = False
     await pool.cluster.beats(3600)
-    (during,) = convert.pools(pool.term.context)
+    (during,) = convert.pools(pool.term)
     assert (before.offline, during.offline) == (0, 100 * GiB)
     assert (during.left, during.left_with_offline) == (0, before.left)
 
@@ -290,7 +289,7 @@ async def test_outage_does_not_shrink_the_trash(pool: Pool, monkeypatch: pytest.
     for disk in others:
         disk.up = False
     await pool.cluster.beats(3600)
-    assert convert.pools(pool.term.context)[0].capacity == 0
+    assert convert.pools(pool.term)[0].capacity == 0
     collector = pool.term.garbage_collector
     await (collector.limit_trashed_segments() if cause == "segments" else collector.relieve_full_disks())
     assert [each.status != DELETING for each in pool.tables.trashed()] == [True]
@@ -339,7 +338,7 @@ async def test_own_trash_gives_way_first_and_then_what_exceeds_the_share_of_othe
     for name, size in (("b-oldest", 20), ("b-older", 20), ("c-small", 3), ("b-newest", 3), ("a-own", 20)):
         await pool.create(name, size, size)
         await pool.delete(name)
-    assert pool.term.context.unprovisioned_bytes("default") == 100 * GiB
+    assert pool.term.space.unprovisioned_bytes("default") == 100 * GiB
     await pool.create("a-1", 50)
     assert await pool.trash() == ["b-newest", "b-older", "b-oldest", "c-small"]
     await pool.term.namespace.extend("/a-1", 0, 60 * GiB)
@@ -369,7 +368,7 @@ async def test_trash_is_not_purged_in_vain(pool: Pool) -> None:
     await pool.create("a-plain", 40, 40)
     await pool.delete("a-kept")
     await pool.delete("a-plain")
-    with pytest.raises(AlreadyExists), pool.term.context.reserve_space("default", 60 * GiB):
+    with pytest.raises(AlreadyExists), pool.term.space.reserve_space("default", 60 * GiB):
         raise AlreadyExists("the request fails after its admission")
     assert await pool.trash() == ["a-kept", "a-plain"] and pool.charged == 80
     await pool.create("a-new", 60)
@@ -419,7 +418,7 @@ async def test_end_of_a_disk_is_denied_to_the_volumes_that_take_promised_space(p
         await pool.term.meter.run_once()
         reserve = (await pool.cluster.disks[1].beat()).reserve
         assert reserve == (tuple(map(pool.id, expected)), (disk.id,) if expected else ())
-        reasons = [each for each in health.evaluate(pool.term.context) if each.code == "snapshots_block_writes"]
+        reasons = [each for each in pool.term.health.evaluate() if each.code == "snapshots_block_writes"]
         assert [each.volume_ids for each in reasons] == [reserve.volumes] * len(expected)
 
 
@@ -528,7 +527,6 @@ async def test_forged_snapshot_number_is_adopted_unless_layers_pile_up(pool: Poo
 
 async def test_accounts_that_are_kept_up_to_date_equal_new_ones(pool: Pool) -> None:
     rng = random.Random(1)
-    context = pool.term.context
     names = []
     for step in range(150):
         name = rng.choice(names or ["a-0"])
@@ -557,5 +555,5 @@ async def test_accounts_that_are_kept_up_to_date_equal_new_ones(pool: Pool) -> N
         fresh = SpaceLedger(pool.tables)
         pool.tables.changed_volumes = changed
         for entry in pool.tables.entries.values():
-            fresh.record(entry, context.ledger.usage(entry.id) or VolumeUsage())
-        assert fresh.totals("default") == context.ledger.totals("default"), step
+            fresh.record(entry, pool.term.space.ledger.usage(entry.id) or VolumeUsage())
+        assert fresh.totals("default") == pool.term.space.ledger.totals("default"), step

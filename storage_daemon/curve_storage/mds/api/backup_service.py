@@ -146,14 +146,14 @@ class MetadataService(Service, rpc.MetadataServicer):
             term.context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
         )
         marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
-        await load_backup.load(term.context, cluster, pairs, marker)
+        await term.restore.load(cluster, pairs, marker)
 
     async def GetState(self, request: pb.Empty, context: Context[Any, Any]) -> pb.State:
-        mds_context = self._leadership.term().context
-        tables = mds_context.tables
+        term = self._leadership.term()
+        tables = term.context.tables
         return pb.State(
-            prefix=mds_context.config.etcd.prefix,
-            restoring=mds_context.restore_status,
+            prefix=term.context.config.etcd.prefix,
+            restoring=term.restore.status,
             restored_ms=tables.cluster.restored_ms if tables.cluster is not None else 0,
             findings=[pb.Finding(kind=f.kind, id=f.id, message=f.message) for _, f in sorted(tables.findings.items())],
         )

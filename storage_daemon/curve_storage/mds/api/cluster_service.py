@@ -8,7 +8,7 @@ from typing import Any
 import grpc.aio
 
 from curve_storage import __version__
-from curve_storage.mds import copyset_survey, health
+from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
@@ -17,7 +17,6 @@ from curve_storage.mds.health_checks.local_pools import check_unused_local_disks
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.topology import pool_abandonment
-from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as pb
@@ -75,11 +74,11 @@ class TopologyService(Service, rpc.TopologyServicer):
         if is_first:
             await term.run(term.feature_levels.raise_for_first_pool())
         await term.topology.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
-        return pb.PoolReply(pool=convert.pool(term.context, pool))
+        return pb.PoolReply(pool=convert.pool(term, pool))
 
     async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:
         term = await self._confirmed_term(context)
-        await term.run(delete_pool(term.context, request.name))
+        await term.run(term.pool_deletion.delete_pool(request.name))
         return pb.Empty()
 
     async def AbandonPool(self, request: pb.AbandonPoolRequest, context: Context[Any, Any]) -> pb.AbandonPoolReply:
@@ -93,17 +92,16 @@ class TopologyService(Service, rpc.TopologyServicer):
         entries = pool_abandonment.find_volumes(mds_context.tables, pool)
         reply = pb.AbandonPoolReply(
             pool_id=pool.id,
-            volumes=[convert.volume(mds_context, term.sessions, each) for each in entries],
+            volumes=[convert.volume(term, each) for each in entries],
             snapshots=sum(mds_context.tables.count_snapshots(each.id) for each in entries),
             cause=cause,
         )
         if not request.dry_run:
-            await term.run(pool_abandonment.abandon_pool(mds_context, term.namespace, pool.name, pool.id))
+            await term.run(term.pool_abandonment.abandon_pool(pool.name, pool.id))
         return reply
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
-        mds_context = self._leadership.term().context
-        return pb.ListPoolsReply(pools=convert.pools(mds_context))
+        return pb.ListPoolsReply(pools=convert.pools(self._leadership.term()))
 
     async def ListServers(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListServersReply:
         return pb.ListServersReply(servers=convert.servers(self._leadership.term().context))
@@ -153,7 +151,8 @@ class TopologyService(Service, rpc.TopologyServicer):
         return await convert.copysets(mds_context, wanted, only_unhealthy=request.only_unhealthy)
 
     async def GetPlacement(self, request: pb.Empty, context: Context[Any, Any]) -> pb.PlacementReply:
-        return await describe_placement(self._leadership.term().context)
+        term = self._leadership.term()
+        return await describe_placement(term.context, term.meter.volumes_at_risk)
 
 
 async def handle_heartbeat(term: LeaderTerm, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
@@ -215,15 +214,15 @@ class AdminService(Service, rpc.AdminServicer):
         mds_context = term.context
         members = await self._leadership.members()
         leader = self._leadership.leader()[1]
-        survey = await copyset_survey.take(mds_context)
-        reasons = health.evaluate(mds_context, survey)
-        counts = health.count_copysets(mds_context, survey)
+        survey = await term.surveyor.take()
+        reasons = term.health.evaluate(survey)
+        counts = term.health.count_copysets(survey)
         chunkservers = [convert.chunkserver(mds_context, r) for r in mds_context.tables.chunkservers.values()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
         block = [c for c in in_use if c.kind == pb.POOL_KIND_BLOCK]
         meta = [c for c in in_use if c.kind == pb.POOL_KIND_META]
         block_online = [c.id for c in block if c.online == pb.ONLINE_STATE_ONLINE]
-        pools = convert.pools(mds_context)
+        pools = convert.pools(term)
         block_pools = [p for p in pools if p.kind == pb.POOL_KIND_BLOCK]
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.

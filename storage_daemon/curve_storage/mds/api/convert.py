@@ -9,6 +9,7 @@ from typing import cast
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
@@ -27,18 +28,16 @@ from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
-from curve_storage.mds.volumes.instant_restores import get_progress
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
-from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 
-def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: str = "") -> pb.Volume:
+def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
+    context = term.context
     origin = entry.origin
-    flattened, total = context.flatten_progress.get(entry.id, (0, 1))
     return pb.Volume(
         id=entry.id,
         path=path or context.tables.path(entry) or "/",
@@ -54,21 +53,21 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         chunk_size=0 if entry.directory else CHUNK_SIZE,
         pool=entry.pool,
         allocated=context.tables.allocated(entry.id),
-        space=_volume_space(context, entry),
+        space=_volume_space(term, entry),
         labels=entry.labels,
         properties=entry.properties.to_parameters(),
         throttle=pb.Throttle(iops=entry.iops, bytes_per_second=entry.bytes_per_second),
         original_path=entry.original_path if entry.parent == TRASH_ID else "",
         deleted_ms=entry.deleted_ms,
         read_only_attach=entry.read_only_attach,
-        open_sessions=len(sessions.live_sessions(entry.id)),
+        open_sessions=len(term.sessions.live_sessions(entry.id)),
         sn=entry.sn,
         snapshots=context.tables.count_snapshots(entry.id),
         origin=pb.Origin(volume_id=origin.volume, sn=origin.sn, name=origin.name) if origin else None,
         dependent=bool(entry.sources),
         flattening=entry.flattening,
-        flatten_percent=100 * flattened // total,
-        restore=_volume_restore(context, entry),
+        flatten_percent=term.clones.get_flatten_percent(entry.id),
+        restore=_volume_restore(term, entry),
         encrypted=entry.data_key is not None,
         master_key=entry.data_key.master if entry.data_key else "",
         shared=[
@@ -85,17 +84,19 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
     )
 
 
-def _volume_restore(context: MdsContext, entry: EntryRecord) -> pb.VolumeRestore | None:
+def _volume_restore(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeRestore | None:
     if (restore := entry.pending_restore) is None:
         return None
-    percent, problem = get_progress(context, entry.id)
-    return pb.VolumeRestore(task=restore.task, backup=restore.backup, percent=percent, problem=problem)
+    progress = term.instant_restores.get_progress(entry.id)
+    return pb.VolumeRestore(
+        task=restore.task, backup=restore.backup, percent=progress.percent, problem=progress.problem
+    )
 
 
-def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | None:
-    usage = context.ledger.usage(entry.id)
-    account = context.ledger.account(entry.id)
-    if account is None or (usage is None and context.tables.allocated(entry.id)):
+def _volume_space(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeSpace | None:
+    usage = term.space.ledger.usage(entry.id)
+    account = term.space.ledger.account(entry.id)
+    if account is None or (usage is None and term.context.tables.allocated(entry.id)):
         return None
     return pb.VolumeSpace(
         allocated=usage.allocated if usage else 0,
@@ -134,12 +135,12 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
     return reply
 
 
-async def listing(context: MdsContext, sessions: Sessions, entries: list[EntryRecord]) -> pb.ListDirectoryReply:
+async def listing(term: LeaderTerm, entries: list[EntryRecord]) -> pb.ListDirectoryReply:
     """Build the ListDirectory reply for these volumes and directories, pausing so that other calls are served."""
     reply = pb.ListDirectoryReply()
     # The paths are determined first, because a directory may be renamed or removed in the meantime.
-    async for batch in batches([(entry, context.tables.path(entry)) for entry in entries], 50):
-        reply.entries.extend(volume(context, sessions, entry, path) for entry, path in batch)
+    async for batch in batches([(entry, term.context.tables.path(entry)) for entry in entries], 50):
+        reply.entries.extend(volume(term, entry, path) for entry, path in batch)
     return reply
 
 
@@ -177,17 +178,18 @@ def chunkserver(context: MdsContext, record: ChunkServerRecord) -> pb.ChunkServe
         disk_path=record.disk_path,
         kind=cast("pb.PoolKind.ValueType", record.kind),
         level=record.level,
-        scatter_width=context.scatter_width(record.id),
+        scatter_width=context.tables.scatter_width(record.id),
     )
 
 
-def pool(context: MdsContext, record: PoolRecord) -> pb.Pool:
-    return _pool(context, record, _count_unhealthy(context)[record.id])
+def pool(term: LeaderTerm, record: PoolRecord) -> pb.Pool:
+    return _pool(term, record, _count_unhealthy(term.context)[record.id])
 
 
-def pools(context: MdsContext) -> list[pb.Pool]:
+def pools(term: LeaderTerm) -> list[pb.Pool]:
+    context = term.context
     unhealthy = _count_unhealthy(context)
-    described = [_pool(context, record, unhealthy[record.id]) for record in context.tables.pools.values()]
+    described = [_pool(term, record, unhealthy[record.id]) for record in context.tables.pools.values()]
     volumes = [entry for entry in context.tables.entries.values() if not entry.directory]
     total = Tally(entry.pool for entry in volumes)
     attached = Tally(entry.pool for entry in volumes if (entry.holder or entry.shared) and not entry.deleted_ms)
@@ -207,7 +209,8 @@ def _count_unhealthy(context: MdsContext) -> Tally[int]:
     return found
 
 
-def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
+def _pool(term: LeaderTerm, record: PoolRecord, unhealthy: int) -> pb.Pool:
+    context = term.context
     copysets = len(context.tables.pool_copysets.get(record.id, ()))
     members = context.members_of_pool(record)
     described = pb.Pool(
@@ -215,22 +218,22 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
         name=record.name,
         replicas=record.replicas,
         copysets=copysets,
-        scatter_width=min(map(context.scatter_width, members), default=0),
-        capacity=context.pool_capacity(record),
+        scatter_width=min(map(context.tables.scatter_width, members), default=0),
+        capacity=term.space.pool_capacity(record),
         allocated=context.tables.allocated_in(record.id),
-        used=context.pool_used(record),
+        used=term.space.pool_used(record),
         copysets_healthy=copysets - unhealthy,
         copysets_crowded=sum(pool == record.id for pool, _ in context.tables.zone_violations),
         kind=cast("pb.PoolKind.ValueType", record.kind),
     )
-    if record.kind == BLOCK and context.is_open(record):
+    if record.kind == BLOCK and term.pools.is_open(record):
         config = context.config
-        left = context.unprovisioned_bytes(record.name)
+        left = term.space.unprovisioned_bytes(record.name)
         largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
         described.left = left
         described.largest_volume = largest if largest >= config.min_volume_size else 0
-        described.offline = max(0, context.installed_capacity(record.name) - described.capacity)
-        described.left_with_offline = context.unprovisioned_bytes(record.name, with_offline=True)
+        described.offline = max(0, term.space.installed_capacity(record.name) - described.capacity)
+        described.left_with_offline = term.space.unprovisioned_bytes(record.name, with_offline=True)
     return described
 
 

@@ -12,9 +12,9 @@ from curve_storage.mds.view.reports import OnlineState
 from curve_storage.proto import mds_pb2 as pb
 
 
-async def describe_placement(context: MdsContext) -> pb.PlacementReply:
+async def describe_placement(context: MdsContext, volumes_at_risk: Iterable[int]) -> pb.PlacementReply:
     """Build the GetPlacement reply. Other calls are served in between, because a large cluster takes a while."""
-    reply = pb.PlacementReply(volumes_at_risk=context.volumes_at_risk)
+    reply = pb.PlacementReply(volumes_at_risk=volumes_at_risk)
     positions = await _add_replica_sets(context, reply)
 
     def to_bitmap(copysets: Iterable[CopysetKey]) -> bytes:

@@ -61,11 +61,11 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
             )
             entry = await term.run(creation)
         await record_facts(term, [entry.id], context)
-        return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
+        return mds_pb2.VolumeReply(volume=convert.volume(term, entry))
 
     async def List(self, request: mds_pb2.Empty, context: Context[Any, Any]) -> mds_pb2.ListDirectoryReply:
         term = await self._confirmed_term(context)
-        return await convert.listing(term.context, term.sessions, term.instant_restores.select())
+        return await convert.listing(term, term.instant_restores.select())
 
     async def Open(self, request: pb.OpenRestoreRequest, context: Context[Any, Any]) -> pb.OpenRestoreReply:
         term = await self._term_for_client(context)

@@ -67,7 +67,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
 
 async def _volume_reply(term: LeaderTerm, entry: EntryRecord, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
     await record_facts(term, [entry.id], context)
-    return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
+    return mds_pb2.VolumeReply(volume=convert.volume(term, entry))
 
 
 def _decode_replication(message: mds_pb2.Holder) -> ReplicationHolder | None:

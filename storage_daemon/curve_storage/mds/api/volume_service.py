@@ -48,7 +48,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._confirmed_term(context)
         entry = await term.run(work(term))
         await (record_facts(term, [entry.id], context) if must_record else term.run(term.facts.try_to_record(entry.id)))
-        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
+        return pb.VolumeReply(volume=convert.volume(term, entry))
 
     async def CreateVolume(self, request: pb.CreateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         return await self._entry(
@@ -81,7 +81,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         check_node(entry, calling_node())
         check_server(entry)
         now_ms = term.context.now_ms() if term.context.is_time_trusted() else 0
-        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, entry), now_ms=now_ms)
+        return pb.VolumeReply(volume=convert.volume(term, entry), now_ms=now_ms)
 
     async def ListDirectory(
         self, request: pb.ListDirectoryRequest, context: Context[Any, Any]
@@ -90,7 +90,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         entries, more = term.namespace.list_directory(
             request.path or "/", recursive=request.recursive, limit=request.limit, start_after=request.start_after
         )
-        reply = await convert.listing(term.context, term.sessions, entries)
+        reply = await convert.listing(term, entries)
         reply.more = more
         return reply
 
@@ -151,7 +151,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         # A purged volume that remains only for its snapshots or clones is shown by `Snapshots.List` instead.
         shown = (entry for entry in tables.trashed() if entry.status != DELETING or tables.is_removable(entry))
         entries = sorted(shown, key=lambda entry: (entry.deleted_ms, entry.id))
-        return await convert.listing(term.context, term.sessions, entries)
+        return await convert.listing(term, entries)
 
     async def PurgeTrash(self, request: pb.PurgeTrashRequest, context: Context[Any, Any]) -> pb.PurgeTrashReply:
         return pb.PurgeTrashReply(
@@ -195,7 +195,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             )
         )
         await record_facts(term, [entry.id], context)
-        volume = convert.volume(term.context, term.sessions, entry)
+        volume = convert.volume(term, entry)
         return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(get_node_name(holder)))
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
@@ -241,7 +241,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         if opened.session.write:
             await record_facts(term, [opened.entry.id], context)
         return pb.OpenVolumeReply(
-            volume=convert.volume(term.context, term.sessions, opened.entry),
+            volume=convert.volume(term, opened.entry),
             session=opened.session.id,
             session_ttl_ms=int(term.context.config.session_ttl * 1000),
             epoch=opened.session.epoch,
@@ -257,9 +257,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, "", request.volume_id)
         opened = await term.run(term.attachments.refresh(request.volume_id, request.session, calling_node()))
         term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
-        return pb.RefreshSessionReply(
-            volume=convert.volume(term.context, term.sessions, opened.entry), token=opened.token
-        )
+        return pb.RefreshSessionReply(volume=convert.volume(term, opened.entry), token=opened.token)
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         _restrict_server(await self._confirmed_term(context), "", request.volume_id)

@@ -38,6 +38,7 @@ from curve_storage.mds.state import key_records, restore_findings
 from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.model.pool_names import DEFAULT_META_POOL
 from curve_storage.objectstore import location
 from curve_storage.proto import filesystems_pb2 as pb
@@ -51,8 +52,9 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 class FilesystemRegistry:
     """Creates, deletes and publishes file system records, and registers their mounts."""
 
-    def __init__(self, context: MdsContext) -> None:
+    def __init__(self, context: MdsContext, pools: OpenPools) -> None:
         self._context = context
+        self._pools = pools
         self._lock = asyncio.Lock()
 
     def find(self, name: str) -> FilesystemRecord:
@@ -283,7 +285,7 @@ class FilesystemRegistry:
     def _allocating_in(self, copysets: tuple[CopysetKey, ...]) -> ExitStack:
         stack = ExitStack()
         for pool, _ in copysets:
-            stack.enter_context(self._context.allocating_in(pool))
+            stack.enter_context(self._pools.allocating_in(pool))
         return stack
 
     def _place_partitions(self, pool: str, copysets: tuple[CopysetKey, ...], count: int) -> tuple[CopysetKey, ...]:
@@ -293,7 +295,7 @@ class FilesystemRegistry:
                 f"a file system cannot have {count} metadata partitions", todo=f"Use 1 to {MAX_PARTITIONS} in total"
             )
         tables = self._context.tables
-        found = self._context.find_pool(pool, META)
+        found = self._pools.find_pool(pool, META)
         if found is None:
             raise FailedPrecondition(
                 f"there is no pool of metaservers with the name {pool!r}",

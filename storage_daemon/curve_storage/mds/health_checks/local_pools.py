@@ -25,10 +25,11 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import DiskState
+from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.pool_names import is_local_pool
 
 
-def check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) -> Iterable[HealthReason]:
+def check_local_pools(context: MdsContext, survey: CopysetSurvey, reserve: SpaceReserve) -> Iterable[HealthReason]:
     """Report the local volumes whose I/O is blocked, with one health reason for each local pool and cause."""
     volumes: dict[str, list[EntryRecord]] = {}
     for entry in context.tables.entries.values():
@@ -36,12 +37,12 @@ def check_local_pools(context: MdsContext, survey: CopysetSurvey, now: float) ->
             volumes.setdefault(entry.pool, []).append(entry)
     for pool in context.tables.pools.values():
         if pool.is_local and not pool.deleting:
-            yield from _check_stopped_copysets(context, pool, volumes.get(pool.name, []), survey, now)
-            yield from _check_space(context, pool, volumes.get(pool.name, []))
+            yield from _check_stopped_copysets(context, pool, volumes.get(pool.name, []), survey)
+            yield from _check_space(context, pool, volumes.get(pool.name, []), reserve)
 
 
 def _check_stopped_copysets(
-    context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], survey: CopysetSurvey, now: float
+    context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], survey: CopysetSurvey
 ) -> Iterable[HealthReason]:
     copysets = context.tables.copysets
     stopped = {key for key in survey.local.get(pool.id, ()) if key in copysets}
@@ -49,7 +50,7 @@ def _check_stopped_copysets(
         return
     if cause := context.describe_local_losses(pool):
         todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
-    elif any(copysets[key].established and now >= context.first_election_due.get(key, now) for key in stopped):
+    elif stopped - survey.creating_local:
         cause = f"{len(stopped)} copysets do not serve"
         todo = "Unless their chunkserver is starting, read its log"
     else:
@@ -58,14 +59,16 @@ def _check_stopped_copysets(
     yield _report_unavailable(context, pool, _find_affected(context, pool, volumes, stopped), cause, todo)
 
 
-def _check_space(context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord]) -> Iterable[HealthReason]:
+def _check_space(
+    context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], reserve: SpaceReserve
+) -> Iterable[HealthReason]:
     todo = "Delete volumes or snapshots in this pool, or add a disk to it"
     for disk in context.members_of_pool(pool):
         if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
             cause = f"chunkserver {disk} is full and rejects writes that need space"
             affected = _find_affected(context, pool, volumes, context.tables.copysets_of[disk])
             yield _report_unavailable(context, pool, affected, cause, todo)
-    if blocked := [each for each in volumes if each.id in context.space_reserve.volumes]:
+    if blocked := [each for each in volumes if each.id in reserve.volumes]:
         cause = "snapshots take space that is promised to other volumes"
         yield _report_unavailable(context, pool, blocked, cause, todo)
 

@@ -140,7 +140,6 @@ async def load(
     is None (an in-place restore), only the marker is written. The term ends even if loading fails.
     """
     state = context.state
-    context.restore_status = str(interrupted_error())
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:

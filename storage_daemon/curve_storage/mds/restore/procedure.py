@@ -16,7 +16,7 @@ Every step is idempotent, and a new leadership term starts again from step 1.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TypeVar
@@ -30,7 +30,7 @@ from curve_storage.mds import master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
-from curve_storage.mds.restore import filesystems, inventory, pools, volumes
+from curve_storage.mds.restore import filesystems, inventory, load_backup, pools, volumes
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.state import restore_findings
@@ -39,6 +39,7 @@ from curve_storage.mds.state.records import (
     META,
     ROOT_ID,
     TRASH_ID,
+    ClusterRecord,
     CounterRecord,
     EntryRecord,
     EtcdRecord,
@@ -46,6 +47,7 @@ from curve_storage.mds.state.records import (
     FindingRecord,
     HomeRecord,
     LevelRecord,
+    RestoreRecord,
 )
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
@@ -89,6 +91,7 @@ class RestoreProcedure:
         version_guard: MetadataVersionGuard,
         namespace: Namespace,
         allocations: ChunkAllocations,
+        abandonment_lock: asyncio.Lock,
         wait_for_leadership: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._wait_for_leadership = wait_for_leadership
@@ -97,6 +100,9 @@ class RestoreProcedure:
         self._version_guard = version_guard
         self._namespace = namespace
         self._allocations = allocations
+        self._abandonment_lock = abandonment_lock
+        self.status = ""
+        """What a running restore is doing or waiting for. It is empty if there is no restore."""
         self._inventory = ClusterInventory()
         self._silent: list[int] = []
         """The chunkservers that may hold copysets of which nothing is known; see `pools.silent_chunkservers`."""
@@ -107,6 +113,11 @@ class RestoreProcedure:
     def running(self) -> bool:
         return self._context.tables.restore is not None
 
+    async def load(self, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord) -> None:
+        """Begin a restore with `load_backup.load`. This ends the term, and the next leader runs the other steps."""
+        self.status = str(load_backup.interrupted_error())
+        await load_backup.load(self._context, cluster, pairs, marker)
+
     async def run(self) -> None:
         """Run the restore, retrying after errors, until it is complete or the term ends."""
         while self.running and self._context.state.refusal is None:
@@ -115,7 +126,7 @@ class RestoreProcedure:
             except NotLeader:
                 return
             except CurveError as error:
-                self._context.restore_status = f"retrying after an error: {error}"
+                self.status = f"retrying after an error: {error}"
                 self._context.on_event("restore_failed_will_retry", {"why": str(error)})
                 await asyncio.sleep(1.0)
 
@@ -126,7 +137,7 @@ class RestoreProcedure:
         while True:
             deleted = len(context.tables.deleted_pools)
             self._inventory = await self._take_inventory()
-            async with context.abandonment_lock:
+            async with self._abandonment_lock:
                 # Otherwise the inventory may have volumes of a pool that has just been abandoned.
                 if deleted == len(context.tables.deleted_pools):
                     return await self._apply_inventory()
@@ -135,7 +146,7 @@ class RestoreProcedure:
         context = self._context
         meta_pools = {pool.id for pool in context.tables.pools.values() if pool.kind == META}
         self._has_skipped = bool(self._silent) or any(pool not in meta_pools for pool, _ in self._skipped_copysets())
-        context.restore_status = "restoring the volumes"
+        self.status = "restoring the volumes"
         restored = await self._read_facts()
         await self._raise_counters(restored)
         await master_keys.forget_active_key(context.state)
@@ -171,7 +182,7 @@ class RestoreProcedure:
         This always takes the whole grace period, because the number of chunkservers is unknown.
         """
         context = self._context
-        context.restore_status = "waiting for chunkservers to report"
+        self.status = "waiting for chunkservers to report"
         while True:
             # A period of uncertain leadership extends the grace period only when it ends, so wait for that first.
             if self._wait_for_leadership is not None:
@@ -191,7 +202,7 @@ class RestoreProcedure:
             if leaderless:
                 await self._wait_for(dict.fromkeys(leaderless, "no leader"))
                 continue
-            context.restore_status = (
+            self.status = (
                 f"waiting for chunkservers {_ids(self._silent)}, which may hold copysets that were added after the "
                 "backup. Start them. If they are permanently lost or were retired: curve metadata restore --in-place "
                 f"--skip-unreachable{self._context.suggest_abandoning()}"
@@ -202,7 +213,7 @@ class RestoreProcedure:
         return self._context.tables.restore is not None and self._context.tables.restore.skip_unreachable
 
     async def _wait_for(self, copysets: dict[CopysetKey, str]) -> None:
-        self._context.restore_status = (
+        self.status = (
             f"waiting for the inventory of copysets {list_copysets(sorted(copysets))} ({copysets[min(copysets)]}). "
             "Start their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
             f"--skip-unreachable{self._context.suggest_abandoning()}"
@@ -417,7 +428,8 @@ class RestoreProcedure:
         stamp = max(stamp, tables.counters[chunk_ids.SERIAL] * _STAMPS_PER_SERIAL)
         cluster = replace(tables.cluster, settled=stamp, restored_ms=max(1, context.now_ms()))
         await context.state.commit(cluster, CounterRecord(name=STAMP, reserved=stamp + 1), delete=[tables.restore])
-        context.restore_status, self._inventory = "", ClusterInventory()
+        self.status = ""
+        self._inventory = ClusterInventory()
         context.on_event("metadata_restored", {"findings": len(tables.findings)})
 
     def _findings(self) -> list[EtcdRecord]:

@@ -14,7 +14,8 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord
 from curve_storage.mds.state.segment_table import VolumeSegments
 from curve_storage.mds.state.tables import Tables
-from curve_storage.mds.view.ledger import tenant_of
+from curve_storage.mds.view.ledger import SpaceLedger, tenant_of
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.units import CHUNK_SIZE, format_size
 
 LONG_CHAIN = 4
@@ -50,13 +51,13 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
     return False
 
 
-def may_grow(context: MdsContext, entry: EntryRecord) -> bool:
+def may_grow(ledger: SpaceLedger, entry: EntryRecord) -> bool:
     """Return whether a clone may take the extra space that it needs to copy the data it shares (to be flattened).
 
     Only deleted volumes are restricted. They are not charged their full size, so the copy must fit into its tenant's
     limit for deleted volumes.
     """
-    totals = context.ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
+    totals = ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
     return entry.parent != TRASH_ID or totals.kept <= totals.limit
 
 
@@ -76,7 +77,12 @@ def bytes_by_disk(tables: Tables, segments: VolumeSegments) -> Counter[int]:
 
 
 def check_disks(
-    context: MdsContext, source: EntryRecord, needed: Counter[int], admitted: Collection[Counter[int]], where: str
+    context: MdsContext,
+    pools: OpenPools,
+    source: EntryRecord,
+    needed: Counter[int],
+    admitted: Collection[Counter[int]],
+    where: str,
 ) -> None:
     """Raise FullCopyRequired if one of the source's disks cannot hold its part of a clone.
 
@@ -86,7 +92,7 @@ def check_disks(
     """
     tables = context.tables
     factor = context.config.over_provisioning
-    pool = context.require_pool(source.pool).id
+    pool = pools.require_pool(source.pool).id
     # The first clone of a deleted volume takes the place of that volume, whose data is on the disks already.
     is_successor = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
     for disk, size in sorted(needed.items()):

@@ -18,6 +18,7 @@ from curve_storage.aio.pacing import batches
 from curve_storage.errors import AlreadyExists, FailedPrecondition, FullCopyRequired, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.snapshots import admission
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.snapshots.usage import query_layers
@@ -35,6 +36,7 @@ from curve_storage.mds.state.records import (
 )
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.ledger import tenant_of
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -70,12 +72,22 @@ class CloneTarget:
         return self.encrypted in (None, entry.data_key is not None)
 
 
+@dataclass(frozen=True, slots=True)
+class _FlattenProgress:
+    """The chunks of a volume that still share data, and the highest number of them that this term has seen."""
+
+    chunks_left: int
+    total_chunks: int
+
+
 class Clones:
     """Clones volumes, rolls them back to snapshots, and flattens clones (copies the data that they share)."""
 
     def __init__(
         self,
         context: MdsContext,
+        pools: OpenPools,
+        space: PoolSpace,
         caller: CopysetCaller,
         namespace: Namespace,
         sessions: Sessions,
@@ -86,6 +98,9 @@ class Clones:
         snapshots: Snapshots,
     ) -> None:
         self._context = context
+        self._pools = pools
+        self._space = space
+        self._flatten_progress: dict[int, _FlattenProgress] = {}
         self._tables = context.tables
         self._caller = caller
         self._namespace = namespace
@@ -153,8 +168,8 @@ class Clones:
                 todo="Make a full copy instead",
             )
         names = paths.split_new(target.path)
-        inherited = context.ledger.inheritance(volume, (snapshot or source).size)
-        with context.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
+        inherited = self._space.ledger.inheritance(volume, (snapshot or source).size)
+        with self._space.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")
@@ -172,7 +187,9 @@ class Clones:
             await self._namespace.insert(entry, parent, target.path)
         context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
         # Flattening the source instead of the clone serves all of its clones, and frees the deleted volumes before it.
-        if admission.needs_flattening(tables, source := tables.entries[volume]) and admission.may_grow(context, source):
+        if admission.needs_flattening(tables, source := tables.entries[volume]) and admission.may_grow(
+            self._space.ledger, source
+        ):
             await context.state.commit(replace(source, flattening=True))
         return entry
 
@@ -183,7 +200,7 @@ class Clones:
         needed = admission.bytes_by_disk(
             tables, tables.segments_at(source.id, sn) if sn else tables.segments_of(source.id)
         )
-        admission.check_disks(self._context, source, needed, self._admitted.values(), path)
+        admission.check_disks(self._context, self._pools, source, needed, self._admitted.values(), path)
         self._admitted[path] = needed
 
     def _check_target(self, target: CloneTarget, pool: str, source_size: int) -> int:
@@ -330,8 +347,7 @@ class Clones:
         segments = self._tables.segments_of(entry.id).copy()
         replies = await query_layers(self._tables, self._caller, entry.id, MessageType.FLATTEN, timeout)
         if left := sum(each.dependent_chunks for each in replies):
-            total = max(left, context.flatten_progress.get(entry.id, (0, 0))[1])
-            context.flatten_progress[entry.id] = (total - left, total)
+            self._record_flatten_progress(entry.id, left)
             return
         async with context.locks.hold(entry.id):
             now = self._tables.entries.get(entry.id)
@@ -339,8 +355,24 @@ class Clones:
             if now is None or now.pending_clone or self._tables.segments_of(entry.id) != segments:
                 return
             await context.state.commit(replace(now, sources=(), flattening=False))
-        context.flatten_progress.pop(entry.id, None)
+        self._flatten_progress.pop(entry.id, None)
         context.on_event("volume_flattened", {"volume": entry.id})
+
+    def _record_flatten_progress(self, volume: int, chunks_left: int) -> None:
+        previous = self._flatten_progress.get(volume)
+        if previous is None:
+            # Forget the volumes that were removed while they were being flattened.
+            entries = self._tables.entries
+            self._flatten_progress = {key: each for key, each in self._flatten_progress.items() if key in entries}
+        total = max(chunks_left, previous.total_chunks if previous else 0)
+        self._flatten_progress[volume] = _FlattenProgress(chunks_left, total)
+
+    def get_flatten_percent(self, volume: int) -> int:
+        """Return how much of its shared data a volume that is being flattened has copied, and 0 for any other."""
+        progress = self._flatten_progress.get(volume)
+        if progress is None:
+            return 0
+        return 100 * (progress.total_chunks - progress.chunks_left) // progress.total_chunks
 
 
 def _clone_requests(

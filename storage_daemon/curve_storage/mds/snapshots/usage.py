@@ -14,10 +14,12 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, SnapshotSpaceFull
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import Need, tenant_of
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, WARNING_MARGIN, SpaceReserve, choose_volumes
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -52,12 +54,22 @@ async def query_layers(
 
 
 class SpaceMeter:
-    """Asks the copysets what each volume stores. The previous figures are kept if a copyset does not answer."""
+    """Asks the copysets what each volume stores. The previous figures are kept if a copyset does not answer.
 
-    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+    Attributes:
+        reserve: The volumes that get no more space on nearly full disks, and those disks.
+        volumes_at_risk: The volumes that the reserve blocks or is about to block. Their backups give up their
+            snapshots.
+    """
+
+    def __init__(self, context: MdsContext, pools: OpenPools, space: PoolSpace, caller: CopysetCaller) -> None:
         self._context = context
+        self._pools = pools
+        self._space = space
         self._tables = context.tables
         self._caller = caller
+        self.reserve = SpaceReserve()
+        self.volumes_at_risk: tuple[int, ...] = ()
         # The volumes that the running `measure_all` has yet to record, as they were when it began.
         self._unrecorded: dict[int, EntryRecord] = {}
         self._last_measurement = -math.inf
@@ -72,7 +84,9 @@ class SpaceMeter:
         context = self._context
         now = context.clock.monotonic()
         disks = {
-            disk: context.disk_usage(disk) for pool in context.block_pools() for disk in context.members_of_pool(pool)
+            disk: context.disk_usage(disk)
+            for pool in self._pools.block_pools()
+            for disk in context.members_of_pool(pool)
         }
         has_grown = any(used - self._used.get(disk, used) > _GROWTH * size for disk, (size, used) in disks.items())
         if has_grown or now - self._last_measurement >= self._interval():
@@ -81,20 +95,20 @@ class SpaceMeter:
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
         fractions = {disk: used / size for disk, (size, used) in disks.items() if size}
-        context.space_reserve = self._compute_reserve(fractions)
+        self.reserve = self._compute_reserve(fractions)
         soon = {disk: fraction + WARNING_MARGIN for disk, fraction in fractions.items()}
-        context.volumes_at_risk = self._compute_reserve(soon).volumes
+        self.volumes_at_risk = self._compute_reserve(soon).volumes
 
     def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
         context = self._context
-        ledger = self._context.ledger
+        ledger = self._space.ledger
         volumes: list[int] = []
         reserved: set[int] = set()
-        for pool in context.block_pools():
+        for pool in self._pools.block_pools():
             disks = {disk for disk in context.members_of_pool(pool) if used_fractions.get(disk, 0) > RESERVED_ABOVE}
             if not disks:
                 continue
-            capacity = context.installed_capacity(pool.name)
+            capacity = self._space.installed_capacity(pool.name)
             charged = ledger.totals(pool.name).charged
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
@@ -112,11 +126,11 @@ class SpaceMeter:
         context = self._context
         tables = self._tables
         has_estimates = any(
-            context.ledger.totals(pool.name).estimates and not context.describe_local_losses(pool)
-            for pool in context.block_pools()
+            self._space.ledger.totals(pool.name).estimates and not context.describe_local_losses(pool)
+            for pool in self._pools.block_pools()
         )
         # In both cases, requests may be waiting for the next measurement.
-        if has_estimates or context.space_reserve.volumes:
+        if has_estimates or self.reserve.volumes:
             return _MEASURE_EVERY_SECONDS
         on_one_disk = max(tables.chunks_on.values(), default=0) * CHUNK_SIZE / _BYTES_PER_DISK_AND_INTERVAL
         in_cluster = sum(tables.chunks_in.values()) * CHUNK_SIZE / _BYTES_PER_INTERVAL
@@ -137,12 +151,12 @@ class SpaceMeter:
             for reply in batch:
                 total.add(_decode_usage(reply).get(volume, VolumeUsage()))
         self._unrecorded.pop(volume, None)
-        self._context.ledger.record(entry, total)
+        self._space.ledger.record(entry, total)
 
     async def measure_all(self) -> bool:
         """Measure all volumes, with one request to each copyset that has chunks. Return whether all have answered."""
         tables = self._tables
-        ledger = self._context.ledger
+        ledger = self._space.ledger
         self._unrecorded = dict(tables.entries)
         totals: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
         silent: set[CopysetKey] = set()
@@ -210,7 +224,7 @@ class SpaceMeter:
         """
         if entry.sn:
             await self.measure(entry.id)
-        ledger = self._context.ledger
+        ledger = self._space.ledger
         own = (ledger.usage(entry.id) or VolumeUsage()).held
         limit = snapshot_space.limit_of(entry.size, entry.labels)
         # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
@@ -229,7 +243,7 @@ class SpaceMeter:
     def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
         """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
         tenant = tenant_of(entry.owner, entry.labels)
-        totals = self._context.ledger.totals(entry.pool, tenant)
+        totals = self._space.ledger.totals(entry.pool, tenant)
         if totals.kept > totals.limit:
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "
@@ -241,7 +255,7 @@ class SpaceMeter:
 
     def _check_pool(self, entry: EntryRecord, name: str, held: int) -> None:
         """Stop the growth of a volume's snapshots before they take space that other volumes have been promised."""
-        if held and held > (left := self._context.unprovisioned_bytes(entry.pool)):
+        if held and held > (left := self._space.unprovisioned_bytes(entry.pool)):
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "
                 f"than the {format_size(left)} that pool {entry.pool} has left for all volumes",
@@ -256,7 +270,7 @@ class SpaceMeter:
                 await self._context.state.commit(replace(entry, flattening=True))
 
     def _purge_trashed_clones(self, entry: EntryRecord) -> None:
-        ledger = self._context.ledger
+        ledger = self._space.ledger
         tenant = tenant_of(entry.owner, entry.labels)
         chosen: set[int] = set()
         for snapshot in self._tables.snapshots_of(entry.id):
@@ -266,4 +280,4 @@ class SpaceMeter:
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
                 if ledger.tenants_of(together) == {tenant}:
                     chosen |= together
-        self._context.purge_early(sorted(chosen))
+        self._space.purge_early(sorted(chosen))

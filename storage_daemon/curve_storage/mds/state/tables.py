@@ -135,6 +135,8 @@ class Tables:
     address_version: int = 0
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
+    # For each chunkserver, the value of `versions` at which its scatter width was last computed, and that width.
+    _scatter_widths: dict[int, tuple[int, int]] = field(default_factory=dict, compare=False)
     # If this is set, it receives the ID of each volume whose entry, snapshots or segments change.
     changed_volumes: set[int] | None = field(default=None, compare=False)
 
@@ -494,6 +496,15 @@ class Tables:
         """Return the copysets that hold a segment of the volume or of one of its snapshots."""
         held = {key for each in self.held_segments(volume) for key, _ in count_chunks(each.pool, each.copysets)}
         return sorted(held.union(self.segments_of(volume).copysets()))
+
+    def scatter_width(self, chunkserver: int) -> int:
+        """Return the number of other chunkservers with which this one shares a copyset."""
+        version, width = self._scatter_widths.get(chunkserver, (0, 0))
+        if version != self.versions[chunkserver]:
+            keys = self.copysets_of.get(chunkserver, ())
+            width = len({member for key in keys for member in self.copysets[key].members} - {chunkserver})
+            self._scatter_widths[chunkserver] = self.versions[chunkserver], width
+        return width
 
     def address_of(self, chunkserver: int) -> str:
         record = self.chunkservers.get(chunkserver)

@@ -6,7 +6,7 @@ until a report shows that they have taken effect.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -14,6 +14,7 @@ import msgspec
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
+from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
@@ -92,8 +93,17 @@ def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
 class HeartbeatHandler:
     """Applies heartbeats to the state of the MDS and builds the replies."""
 
-    def __init__(self, context: MdsContext, topology: TopologyRegistry, version_guard: MetadataVersionGuard) -> None:
+    def __init__(
+        self,
+        context: MdsContext,
+        topology: TopologyRegistry,
+        version_guard: MetadataVersionGuard,
+        meter: SpaceMeter,
+        wake_schedulers: Callable[[], None],
+    ) -> None:
         self._context = context
+        self._meter = meter
+        self._wake_schedulers = wake_schedulers
         self._topology = topology
         self._version_guard = version_guard
 
@@ -124,7 +134,7 @@ class HeartbeatHandler:
         context = self._context
         now = context.clock.monotonic()
         if beat.now_ms:
-            context.time.record_sample(record.server, beat.now_ms / 1000, self._count_servers)
+            context.clock.record_sample(record.server, beat.now_ms / 1000, self._count_servers)
         state = context.monitor.on_heartbeat(chunkserver, beat, now, context.clock.wall())
         for key, replica in replicas:
             context.monitor.report(chunkserver, key, replica)
@@ -154,7 +164,7 @@ class HeartbeatHandler:
             mark=self._version_guard.mark(),
             now_ms=context.now_ms() if context.is_time_trusted() else 0,
             level=context.tables.level,
-            reserve=context.space_reserve,
+            reserve=self._meter.reserve,
         )
         if state.has_full_report:
             self._add_membership_orders(chunkserver, reply)
@@ -288,7 +298,7 @@ class HeartbeatHandler:
             reply.orders.append(Order(_ORDER_OF[step.kind], key, operation.epoch, target=step.target, old=step.old))
 
     def _on_operation_finished(self, finished: FinishedOperation) -> None:
-        self._context.wake.set()
+        self._wake_schedulers()
         step = finished.operation.step
         self._context.on_event(
             f"operator_{finished.outcome}",

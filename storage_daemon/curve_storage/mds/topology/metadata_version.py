@@ -133,10 +133,19 @@ class MetadataVersionGuard:
     starts serving volumes.
     """
 
-    def __init__(self, context: MdsContext, transport: Transport, on_confirmed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        context: MdsContext,
+        transport: Transport,
+        on_confirmed: Callable[[], None],
+        get_restore_status: Callable[[], str],
+    ) -> None:
         self._context = context
         self._transport = transport
         self._on_confirmed = on_confirmed
+        self._get_restore_status = get_restore_status
+        self._foreign_clusters: dict[str, float] = {}
+        """When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster."""
         self._begun = False
         self._settled = False
         self._stamped = 0
@@ -293,7 +302,7 @@ class MetadataVersionGuard:
         if mine is None or not mark.cluster:
             return
         if mark.cluster != mine.cluster_id:
-            self._context.foreign_clusters[mark.cluster] = self._context.clock.monotonic()
+            self._foreign_clusters[mark.cluster] = self._context.clock.monotonic()
         elif self.is_superseded_by_restore(mark):
             self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
@@ -318,15 +327,26 @@ class MetadataVersionGuard:
         """
         context = self._context
         assert context.tables.cluster is not None
-        while not ((mine := self._witnesses or self._saw_unknown_disks or self.latest) or context.foreign_clusters):
+        while not ((mine := self._witnesses or self._saw_unknown_disks or self.latest) or self._foreign_clusters):
             if context.clock.monotonic() - context.monitor.started >= context.config.heartbeat.grace:
                 break
             await asyncio.sleep(_POLL_INTERVAL)
-        return {*context.foreign_clusters, *([context.tables.cluster.cluster_id] if mine else ())}
+        return {*self._foreign_clusters, *([context.tables.cluster.cluster_id] if mine else ())}
+
+    def lost_clusters(self) -> list[str]:
+        """Return the IDs of the clusters whose metadata etcd appears to have lost.
+
+        These are the clusters whose disks have recently contacted this MDS while it has no chunkservers of its own.
+        """
+        now = self._context.clock.monotonic()
+        grace = self._context.config.heartbeat.grace
+        if self._context.tables.chunkservers:
+            return []
+        return sorted(cluster for cluster, last in self._foreign_clusters.items() if now - last < grace)
 
     def restore_in_progress_error(self) -> Unavailable:
         """Return the error for requests that must wait until the restore has finished."""
-        return Unavailable(f"the metadata is being restored: {self._context.restore_status}", todo="Retry the request")
+        return Unavailable(f"the metadata is being restored: {self._get_restore_status()}", todo="Retry the request")
 
     def note_new_disk(self, chunkserver: int) -> None:
         """Note that a chunkserver has a new disk, so that it does not count when the metadata version is confirmed."""

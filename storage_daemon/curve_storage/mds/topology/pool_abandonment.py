@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, EntryRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
@@ -86,28 +87,43 @@ def find_volumes(tables: Tables, pool: PoolRecord) -> list[EntryRecord]:
     ]
 
 
-async def abandon_pool(context: MdsContext, namespace: Namespace, name: str, pool_id: int = 0) -> None:
-    """Permanently delete a local pool that has lost a disk, with its volumes and snapshots, or resume doing so.
+class PoolAbandonment:
+    """Abandons local pools, one at a time.
 
-    Errors are those of `find_pool` and `check_abandonable`.
+    Attributes:
+        lock: Held while a pool is abandoned, and while a restore stores what it has found. It is taken before all other
+            locks.
     """
-    async with context.abandonment_lock:
-        async with context.topology_lock:
-            pool = find_pool(context, name, pool_id)
-            cause = check_abandonable(context, pool)
-            if pool.deleted:
-                return
-            pool = replace(pool, complete=False, deleting=True, abandoned=True)
-            await context.state.commit(pool)
-        context.on_event("pool_abandoned", {"pool": name, "id": pool.id, "why": cause})
-        # Requests that were admitted before the pool was closed may still add volumes.
-        while context.reserved_bytes.get(name):
-            await asyncio.sleep(_POLL_SECONDS)
-        for entry in find_volumes(context.tables, pool):
-            await _remove_volume(context, namespace, entry.id)
-        async with context.topology_lock:
-            await _retire_lost_disks(context, pool)
-            await finish_deletion(context, pool)
+
+    def __init__(self, context: MdsContext, namespace: Namespace, space: PoolSpace) -> None:
+        self._context = context
+        self._namespace = namespace
+        self._space = space
+        self.lock = asyncio.Lock()
+
+    async def abandon_pool(self, name: str, pool_id: int = 0) -> None:
+        """Permanently delete a local pool that has lost a disk, with its volumes and snapshots, or resume doing so.
+
+        Errors are those of `find_pool` and `check_abandonable`.
+        """
+        context = self._context
+        async with self.lock:
+            async with context.topology_lock:
+                pool = find_pool(context, name, pool_id)
+                cause = check_abandonable(context, pool)
+                if pool.deleted:
+                    return
+                pool = replace(pool, complete=False, deleting=True, abandoned=True)
+                await context.state.commit(pool)
+            context.on_event("pool_abandoned", {"pool": name, "id": pool.id, "why": cause})
+            # Requests that were admitted before the pool was closed may still add volumes.
+            while self._space.has_reservations(name):
+                await asyncio.sleep(_POLL_SECONDS)
+            for entry in find_volumes(context.tables, pool):
+                await _remove_volume(context, self._namespace, entry.id)
+            async with context.topology_lock:
+                await _retire_lost_disks(context, pool)
+                await finish_deletion(context, pool)
 
 
 async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int) -> None:
@@ -123,8 +139,6 @@ async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int)
         kinds = restore_findings.VOLUME, restore_findings.DATA_SKIPPED
         findings = [tables.findings[kind, volume] for kind in kinds if (kind, volume) in tables.findings]
         await _delete(context, [*tables.held.get(volume, {}).values(), *freed, *findings, entry])
-    context.flatten_progress.pop(volume, None)
-    context.restore_progress.pop(volume, None)
     context.on_event("volume_removed", {"volume": volume, "path": entry.original_path})
 
 

@@ -11,34 +11,87 @@ from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.view.open_pools import OpenPools
 
 
-async def delete_pool(context: MdsContext, name: str) -> None:
-    """Delete the pool, or resume an interrupted deletion.
+class PoolDeletion:
+    """Deletes pools that hold no data, and in which no request is about to place any."""
 
-    Raises:
-        NotFound: There is no such pool.
-        InUse: Volumes or file systems need the pool.
-        FailedPrecondition: A restore is unfinished.
-    """
-    tables = context.tables
-    async with context.topology_lock:
-        pool = tables.pool_named(name)
-        if pool is None:
-            if any(each.name == name for each in tables.deleted_pools.values()):
-                return
-            raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
-        _check_empty(context, pool)
-        # There is no await between the check and closing the pool, so no allocation can start in between.
-        context.closing_pools.add(pool.id)
-        try:
-            pool = replace(pool, complete=False, deleting=True)
-            await context.state.commit(pool)
-        finally:
-            context.closing_pools.discard(pool.id)
-        await finish_deletion(context, pool)
+    def __init__(self, context: MdsContext, pools: OpenPools, space: PoolSpace) -> None:
+        self._context = context
+        self._pools = pools
+        self._space = space
+
+    async def delete_pool(self, name: str) -> None:
+        """Delete the pool, or resume an interrupted deletion.
+
+        Raises:
+            NotFound: There is no such pool.
+            InUse: Volumes or file systems need the pool.
+            FailedPrecondition: A restore is unfinished.
+        """
+        context = self._context
+        tables = context.tables
+        async with context.topology_lock:
+            pool = tables.pool_named(name)
+            if pool is None:
+                if any(each.name == name for each in tables.deleted_pools.values()):
+                    return
+                raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
+            self._check_empty(pool)
+            # There is no await between the check and closing the pool, so no allocation can start in between.
+            with self._pools.closing(pool.id):
+                pool = replace(pool, complete=False, deleting=True)
+                await context.state.commit(pool)
+            await finish_deletion(context, pool)
+
+    def _check_empty(self, pool: PoolRecord) -> None:
+        context = self._context
+        tables = context.tables
+        where = f"pool {pool.name}"
+        if tables.findings or tables.restore is not None:
+            raise FailedPrecondition(
+                "cannot delete a pool before a restore has been accepted, because the restore may find data in it",
+                where=where,
+                todo="Finish the restore first: curve metadata status",
+            )
+        if unknown := [number for pool_id, number in context.unknown_copysets() if pool_id == pool.id]:
+            raise FailedPrecondition(
+                f"cannot delete the pool: its copyset {pool.id}/{unknown[0]} is not in the metadata, and may hold data",
+                where=where,
+                todo="Recover it first: curve metadata restore --in-place --force",
+            )
+        if volumes := [each for each in tables.entries.values() if not each.directory and each.pool == pool.name]:
+            raise InUse(
+                f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
+                f"{volumes[0].original_path or tables.path(volumes[0])}",
+                where=where,
+                todo=f"If its disk is permanently lost: curve pool abandon {pool.name}"
+                if context.describe_local_losses(pool)
+                else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
+            )
+        if (
+            self._pools.is_allocating_in(pool.id)
+            or self._space.has_reservations(pool.name)
+            or tables.pool_segments[pool.id]
+            or any(f.pool == pool.id for f in tables.freed.values())
+        ):
+            raise InUse(
+                "cannot delete the pool: volumes have, or have had, data in it",
+                where=where,
+                todo="Delete those volumes first, and empty the trash: curve volume purge",
+            )
+        if names := [
+            each.name for each in tables.filesystems.values() if any(p == pool.id for p, _ in each.partitions)
+        ]:
+            raise InUse(
+                f"cannot delete the pool: it holds the metadata of the file system {names[0]}",
+                where=where,
+                todo=f"Delete its file systems first: curve fs delete {names[0]}",
+            )
 
 
 async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
@@ -54,46 +107,3 @@ async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
         context.operations.cancel(batch, "the pool was deleted", context.clock.monotonic())
     await context.state.commit(replace(pool, copysets=0, deleted=True))
     context.on_event("pool_deleted", {"pool": pool.name, "id": pool.id})
-
-
-def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
-    tables = context.tables
-    where = f"pool {pool.name}"
-    if tables.findings or tables.restore is not None:
-        raise FailedPrecondition(
-            "cannot delete a pool before a restore has been accepted, because the restore may find data in it",
-            where=where,
-            todo="Finish the restore first: curve metadata status",
-        )
-    if unknown := [number for pool_id, number in context.unknown_copysets() if pool_id == pool.id]:
-        raise FailedPrecondition(
-            f"cannot delete the pool: its copyset {pool.id}/{unknown[0]} is not in the metadata, and may hold data",
-            where=where,
-            todo="Recover it first: curve metadata restore --in-place --force",
-        )
-    if volumes := [each for each in tables.entries.values() if not each.directory and each.pool == pool.name]:
-        raise InUse(
-            f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
-            f"{volumes[0].original_path or tables.path(volumes[0])}",
-            where=where,
-            todo=f"If its disk is permanently lost: curve pool abandon {pool.name}"
-            if context.describe_local_losses(pool)
-            else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
-        )
-    if (
-        context.allocating[pool.id]
-        or context.reserved_bytes.get(pool.name)
-        or tables.pool_segments[pool.id]
-        or any(f.pool == pool.id for f in tables.freed.values())
-    ):
-        raise InUse(
-            "cannot delete the pool: volumes have, or have had, data in it",
-            where=where,
-            todo="Delete those volumes first, and empty the trash: curve volume purge",
-        )
-    if names := [each.name for each in tables.filesystems.values() if any(p == pool.id for p, _ in each.partitions)]:
-        raise InUse(
-            f"cannot delete the pool: it holds the metadata of the file system {names[0]}",
-            where=where,
-            todo=f"Delete its file systems first: curve fs delete {names[0]}",
-        )

@@ -20,10 +20,12 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance
 from curve_storage.mds.state.records import BLOCK, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import placement
 from curve_storage.mds.view.builder import READWRITE, build_chunkserver_view
 from curve_storage.mds.view.local_disks import may_be_mount_point
 from curve_storage.mds.view.model import ChunkServerView, shares_of
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.model.pool_names import is_local_pool
 
 MAX_COPYSETS = 100_000
@@ -53,61 +55,101 @@ def as_candidates(nodes: Sequence[ChunkServerView], replicas: int, zones: int) -
     return [placement.PlacementCandidate(node.id, node.zone, node.server, shares[node.id]) for node in nodes]
 
 
-async def grow_pools(context: MdsContext) -> int:
-    """Add copysets to the pools that have too few for their disks, and return how many were added."""
-    tables = context.tables
-    now = context.clock.monotonic()
-    context.first_election_due = {key: due for key, due in context.first_election_due.items() if due > now}
-    if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
-        return 0
-    disks: dict[Place, list[int]] = {}
-    for each in tables.chunkservers.values():
-        if each.admin == READWRITE:
-            disks.setdefault(each.place, []).append(each.id)
-    return sum(
-        [await _grow(context, pool, disks.get(pool.place, [])) for pool in list(tables.pools.values()) if pool.grows]
-    )
+class PoolGrowth:
+    """Adds copysets to pools, and knows which of them have not had the time to elect a leader yet."""
 
+    def __init__(self, context: MdsContext, pools: OpenPools) -> None:
+        self._context = context
+        self._pools = pools
+        # For each copyset that was just added, the monotonic time by which it should have elected a leader.
+        self._first_election_due: dict[CopysetKey, float] = {}
 
-async def _grow(context: MdsContext, pool: PoolRecord, ids: list[int]) -> int:
-    tables = context.tables
-    now = context.clock.monotonic()
-    per_server = copysets_per_server(context.config, pool.place)
+    def is_starting(self, key: CopysetKey, now: float) -> bool:
+        """Return whether a copyset was added so recently that it need not have a leader at the monotonic time `now`."""
+        return now < self._first_election_due.get(key, now)
 
-    def missing(servers: int) -> int:
-        wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
-        return min(wanted, MAX_COPYSETS) - pool.copysets
+    async def grow_pools(self) -> int:
+        """Add copysets to the pools that have too few for their disks, and return how many were added."""
+        context = self._context
+        tables = context.tables
+        now = context.clock.monotonic()
+        self._first_election_due = {key: due for key, due in self._first_election_due.items() if due > now}
+        if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
+            return 0
+        disks: dict[Place, list[int]] = {}
+        for each in tables.chunkservers.values():
+            if each.admin == READWRITE:
+                disks.setdefault(each.place, []).append(each.id)
+        return sum(
+            [await self._grow(pool, disks.get(pool.place, [])) for pool in list(tables.pools.values()) if pool.grows]
+        )
 
-    if not context.is_open(pool) or missing(len(ids)) <= 0:
-        return 0
-    nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
-    # Full disks count, but cannot take a replica.
-    serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
-    load = Counter(tables.members_in.get(pool.id))
-    max_load = _MAX_LOAD_FACTOR * per_server
-    usable = [node for node in serving if node.writable and load[node.id] < max_load]
-    if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
-        return 0
-    if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
-        return 0
-    # Replicas would share one machine permanently if they were placed there while another is restarting.
-    machines = {node.server for node in nodes if not node.offline and not node.draining}
-    if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
-        return 0
-    candidates = as_candidates(usable, pool.replicas, pool.zones)
-    # If one zone has few disks, each of them is in a large part of the copysets.
-    shares = shares_of(serving, pool.replicas, pool.zones).values()
-    limit = round(max_load * sum(shares) / (pool.replicas * max(shares)))
-    count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)
-    if count <= 0:
-        return 0
-    plan = await asyncio.to_thread(
-        placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
-    )
-    added = await _store(context, pool, _within_load(plan.copysets, load, max_load))
-    if added:
-        context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
-    return added
+    async def _grow(self, pool: PoolRecord, ids: list[int]) -> int:
+        context = self._context
+        tables = context.tables
+        now = context.clock.monotonic()
+        per_server = copysets_per_server(context.config, pool.place)
+
+        def missing(servers: int) -> int:
+            wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
+            return min(wanted, MAX_COPYSETS) - pool.copysets
+
+        if not self._pools.is_open(pool) or missing(len(ids)) <= 0:
+            return 0
+        nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
+        # Full disks count, but cannot take a replica.
+        serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
+        load = Counter(tables.members_in.get(pool.id))
+        max_load = _MAX_LOAD_FACTOR * per_server
+        usable = [node for node in serving if node.writable and load[node.id] < max_load]
+        if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
+            return 0
+        if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
+            return 0
+        # Replicas would share one machine permanently if they were placed there while another is restarting.
+        machines = {node.server for node in nodes if not node.offline and not node.draining}
+        if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
+            return 0
+        candidates = as_candidates(usable, pool.replicas, pool.zones)
+        # If one zone has few disks, each of them is in a large part of the copysets.
+        shares = shares_of(serving, pool.replicas, pool.zones).values()
+        limit = round(max_load * sum(shares) / (pool.replicas * max(shares)))
+        count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)
+        if count <= 0:
+            return 0
+        plan = await asyncio.to_thread(
+            placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
+        )
+        added = await self._store(pool, _within_load(plan.copysets, load, max_load))
+        if added:
+            context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
+        return added
+
+    async def _store(self, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
+        """Store the planned copysets and return their number. Stop early if the pool or a member has changed."""
+        context = self._context
+        tables = context.tables
+        added = 0
+        number = _first_id(context, pool)
+        while batch := planned[added : added + MAX_CHANGES - 1]:
+            async with context.topology_lock:
+                members = [tables.chunkservers[member] for each in batch for member in each]
+                if tables.pools.get(pool.id) != pool or any(
+                    m.admin != READWRITE or m.place != pool.place for m in members
+                ):
+                    break
+                records = []
+                for each in batch:
+                    while (pool.id, number) in tables.copysets or (pool.id, number) in context.monitor.holders:
+                        number += 1
+                    records.append(CopysetRecord(pool=pool.id, id=number, members=each))
+                    number += 1
+                pool = replace(pool, copysets=pool.copysets + len(records))
+                await context.state.commit(*records, pool)
+            due = context.clock.monotonic() + context.config.heartbeat.grace
+            self._first_election_due.update({(pool.id, record.id): due for record in records})
+            added += len(records)
+        return added
 
 
 def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: int) -> list[tuple[int, ...]]:
@@ -121,30 +163,6 @@ def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: i
         if any(load[member] > max_load for member in members):
             return planned[:number]
     return planned
-
-
-async def _store(context: MdsContext, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
-    """Store the planned copysets and return their number. Stop early if the pool or a member has changed meanwhile."""
-    tables = context.tables
-    added = 0
-    number = _first_id(context, pool)
-    while batch := planned[added : added + MAX_CHANGES - 1]:
-        async with context.topology_lock:
-            members = [tables.chunkservers[member] for each in batch for member in each]
-            if tables.pools.get(pool.id) != pool or any(m.admin != READWRITE or m.place != pool.place for m in members):
-                break
-            records = []
-            for each in batch:
-                while (pool.id, number) in tables.copysets or (pool.id, number) in context.monitor.holders:
-                    number += 1
-                records.append(CopysetRecord(pool=pool.id, id=number, members=each))
-                number += 1
-            pool = replace(pool, copysets=pool.copysets + len(records))
-            await context.state.commit(*records, pool)
-        due = context.clock.monotonic() + context.config.heartbeat.grace
-        context.first_election_due.update({(pool.id, record.id): due for record in records})
-        added += len(records)
-    return added
 
 
 def _first_id(context: MdsContext, pool: PoolRecord) -> int:

@@ -133,7 +133,7 @@ class TopologyRegistry:
                         todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
                         "etcd data instead, do not erase the disk, and restore a metadata backup",
                     )
-                if lost := self._context.lost_clusters():
+                if lost := self._version_guard.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
                 record = await self._register_new(registration)
                 if not self._version_guard.is_superseded_by_restore(registration.mark):

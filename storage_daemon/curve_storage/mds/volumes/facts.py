@@ -34,6 +34,7 @@ from curve_storage.mds.state import key_records, records, restore_findings
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import EntryRecord, HomeRecord, SessionRecord, SnapshotRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.messages import MessageType, group_id
 
@@ -98,8 +99,9 @@ class FactRecorder:
     Callers may hold the volume's lock, but need not.
     """
 
-    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+    def __init__(self, context: MdsContext, pools: OpenPools, caller: CopysetCaller) -> None:
         self._context = context
+        self._pools = pools
         self._tables = context.tables
         self._caller = caller
         self._locks = KeyedLocks()
@@ -203,7 +205,7 @@ class FactRecorder:
         tables = self._tables
         async with self._locks.hold(volume):
             entry = tables.entries.get(volume)
-            if entry is None or entry.directory or context.find_pool(entry.pool) is None:
+            if entry is None or entry.directory or self._pools.find_pool(entry.pool) is None:
                 return True
             facts = VolumeFacts.of(tables, entry).encode()
             home = tables.homes.get(volume, HomeRecord(volume=volume))
@@ -247,7 +249,7 @@ class FactRecorder:
             return chosen if is_complete and all(map(self._is_available, homes)) else []
         if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
             return chosen
-        keys = list(tables.pool_copysets.get(self._context.require_pool(entry.pool).id, ()))
+        keys = list(tables.pool_copysets.get(self._pools.require_pool(entry.pool).id, ()))
         start = self._context.rng.randrange(len(keys)) if len(keys) > _CANDIDATES else entry.id
         examined = (keys[(start + step) % len(keys)] for step in range(min(len(keys), _CANDIDATES)))
         candidates = [key for key in examined if key not in homes and self._is_available(key)]

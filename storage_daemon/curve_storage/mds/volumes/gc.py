@@ -17,10 +17,12 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import trash
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -38,9 +40,19 @@ SEGMENT_LIMIT_INTERVAL = 30.0
 class VolumeGarbageCollector:
     """Purges the trash and removes the volumes that are marked for removal."""
 
-    def __init__(self, context: MdsContext, caller: CopysetCaller, namespace: Namespace, facts: FactRecorder) -> None:
+    def __init__(
+        self,
+        context: MdsContext,
+        pools: OpenPools,
+        space: PoolSpace,
+        caller: CopysetCaller,
+        namespace: Namespace,
+        facts: FactRecorder,
+    ) -> None:
         self._facts = facts
         self._context = context
+        self._pools = pools
+        self._space = space
         self._caller = caller
         self._namespace = namespace
         self._turnstile = Turnstile()
@@ -49,7 +61,7 @@ class VolumeGarbageCollector:
 
     async def run_once(self) -> int:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
-        if self._context.is_time_trusted() and not self._context.time.disputed:
+        if self._context.is_time_trusted() and not self._context.clock.disputed:
             await self._namespace.purge(int(self._context.config.trash_retention * 1000))
         await self._finish_early_purges()
         # The volumes of an abandoned pool are removed without the garbage collector.
@@ -67,8 +79,8 @@ class VolumeGarbageCollector:
         """
         context = self._context
         tables = self._context.tables
-        for pool in context.block_pools():
-            if not context.ledger.totals(pool.name).reclaimable:
+        for pool in self._pools.block_pools():
+            if not self._space.ledger.totals(pool.name).reclaimable:
                 continue
             full = [disk for disk in context.members_of_pool(pool) if self._is_about_to_be_full(disk)]
             if not full:
@@ -80,18 +92,20 @@ class VolumeGarbageCollector:
             if self._have_data_in(copysets, removing):
                 continue
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * trash.MIN_FREE_FRACTION)
-            capacity = context.installed_capacity(pool.name)
+            capacity = self._space.installed_capacity(pool.name)
             helps = partial(self._have_data_in, copysets)
-            context.purge_early(trash.choose_to_purge(context.ledger, pool.name, capacity, wanted, may_purge=helps)[0])
+            self._space.purge_early(
+                trash.choose_to_purge(self._space.ledger, pool.name, capacity, wanted, may_purge=helps)[0]
+            )
         await self._finish_early_purges()
 
     async def limit_trashed_segments(self) -> None:
         """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
         context = self._context
-        for pool in context.block_pools():
-            provisionable = int(context.installed_capacity(pool.name) * context.config.over_provisioning)
-            context.purge_early(
-                trash.choose_to_limit_segments(context.ledger, context.tables, pool.name, provisionable)
+        for pool in self._pools.block_pools():
+            provisionable = int(self._space.installed_capacity(pool.name) * context.config.over_provisioning)
+            self._space.purge_early(
+                trash.choose_to_limit_segments(self._space.ledger, context.tables, pool.name, provisionable)
             )
         await self._finish_early_purges()
 
@@ -113,11 +127,11 @@ class VolumeGarbageCollector:
 
     async def _finish_early_purges(self) -> None:
         context = self._context
-        for volume in sorted(context.early_purges):
+        for volume in sorted(self._space.early_purges):
             entry = context.tables.entries.get(volume)
-            if entry is not None and context.ledger.is_purged(entry) and await self._namespace.purge_volume(entry):
+            if entry is not None and self._space.ledger.is_purged(entry) and await self._namespace.purge_volume(entry):
                 context.on_event("volume_purged_for_space", {"volume": volume, "path": entry.original_path})
-            context.early_purges.discard(volume)
+            self._space.early_purges.discard(volume)
 
     async def _attempt(self, volume: int, removal: Awaitable[None]) -> int:
         try:
@@ -147,8 +161,6 @@ class VolumeGarbageCollector:
             if present is not None:
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
                 await self._context.state.commit(delete=[present, *sessions])
-        self._context.flatten_progress.pop(entry.id, None)
-        self._context.restore_progress.pop(entry.id, None)
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 
     async def _delete_chunks(self, volume: int, owners: Iterable[SegmentRecord | FreedSegmentRecord]) -> None:

@@ -7,6 +7,8 @@ record also lets the snapshotclone service resume a restore whose task was lost 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from msgspec.structs import replace
 
 from curve_storage.errors import Aborted, NotFound
@@ -19,13 +21,18 @@ SILENCE_SECONDS = 90.0
 """A restore counts as waiting if the service has not reported on it for this long, which is three missed reports."""
 
 
-def get_progress(context: MdsContext, volume: int) -> tuple[int, str]:
-    """Return the percentage that an unfinished restore has copied, and why it is waiting, if it is."""
-    now = context.clock.monotonic()
-    percent, problem, reported_at = context.restore_progress.setdefault(volume, (0, "", now))
-    if now - reported_at > SILENCE_SECONDS:
-        problem = "the snapshotclone service is not working on the restore. Check that it runs, and see its log"
-    return percent, problem
+@dataclass(frozen=True, slots=True)
+class RestoreProgress:
+    """How far an instant restore has come.
+
+    Attributes:
+        problem: Why it is waiting, or "" if it is not.
+        reported_at: The monotonic time at which the snapshotclone service has reported this.
+    """
+
+    percent: int
+    problem: str
+    reported_at: float
 
 
 class InstantRestores:
@@ -38,6 +45,24 @@ class InstantRestores:
         self._context = context
         self._tables = context.tables
         self._segments = segments
+        self._progress: dict[int, RestoreProgress] = {}
+
+    def get_progress(self, volume: int) -> RestoreProgress:
+        """Return the progress of a volume's unfinished restore. Without a report, the silence counts from this call."""
+        now = self._context.clock.monotonic()
+        if volume not in self._progress:
+            self._set_progress(volume, RestoreProgress(0, "", now))
+        progress = self._progress[volume]
+        if now - progress.reported_at > SILENCE_SECONDS:
+            problem = "the snapshotclone service is not working on the restore. Check that it runs, and see its log"
+            return RestoreProgress(progress.percent, problem, progress.reported_at)
+        return progress
+
+    def _set_progress(self, volume: int, progress: RestoreProgress) -> None:
+        if volume not in self._progress:
+            # Forget the volumes that were removed before their restore finished.
+            self._progress = {key: each for key, each in self._progress.items() if key in self._tables.entries}
+        self._progress[volume] = progress
 
     def select(self) -> list[EntryRecord]:
         """Return the volumes that are being restored."""
@@ -79,10 +104,10 @@ class InstantRestores:
         context = self._context
         if (entry := self.find(volume)).pending_restore is None:
             return entry
-        context.restore_progress[volume] = percent, problem, context.clock.monotonic()
+        self._set_progress(volume, RestoreProgress(percent, problem, context.clock.monotonic()))
         if finished:
             async with context.locks.hold(volume):
                 await context.state.commit(entry := replace(self.find(volume), pending_restore=None))
-            context.restore_progress.pop(volume, None)
+            self._progress.pop(volume, None)
             context.on_event("volume_restored", {"volume": volume, "path": self._tables.path(entry)})
         return entry

@@ -20,6 +20,8 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.pool_space import PoolSpace
+from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord, PendingRestore
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
@@ -52,9 +54,13 @@ class Namespace:
     Methods that take `path` and `entry_id` use the ID if it is not 0, and the path otherwise.
     """
 
-    def __init__(self, context: MdsContext, sessions: Sessions) -> None:
+    def __init__(self, context: MdsContext, space: PoolSpace, sessions: Sessions) -> None:
         self._context = context
+        self._space = space
         self._sessions = sessions
+        # One lock per directory ID, which protects the directory's list of children. It is held only briefly, and is
+        # taken after the entry's lock in `MdsContext.locks`.
+        self._directories = KeyedLocks()
 
     # ---- Lookup
 
@@ -163,7 +169,7 @@ class Namespace:
         properties.check_level(self._context.tables.level, path)
         check_pool_suits(pool, labels or {}, path)
         parent = await self.resolve_parent(names, create_parents, owner)
-        async with self._context.directories.hold(parent.id):
+        async with self._directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
             existing = self._child(parent, names[-1])
             if existing is not None:
@@ -177,7 +183,7 @@ class Namespace:
             keys = self._context.master_keys
             rng = self._context.rng
             data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
-            with self._context.reserve_space(pool, size, tenant_of(owner, labels or {})):
+            with self._space.reserve_space(pool, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
                     parent=parent.id,
@@ -198,7 +204,7 @@ class Namespace:
 
     async def insert(self, entry: EntryRecord, parent: EntryRecord, path: str) -> None:
         """Store a new volume in its directory, or raise AlreadyExists. The caller must have reserved its space."""
-        async with self._context.directories.hold(parent.id):
+        async with self._directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
             self._check_target_free(parent, entry.name, path)
             await self._context.state.commit(entry)
@@ -209,7 +215,7 @@ class Namespace:
         return await self._ensure_directory(parent, names[-1], path, owner)
 
     async def _ensure_directory(self, parent: EntryRecord, name: str, path: str, owner: str) -> EntryRecord:
-        async with self._context.directories.hold(parent.id):
+        async with self._directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
             existing = self._child(parent, name)
             if existing is not None:
@@ -316,7 +322,7 @@ class Namespace:
         if entry.id in (ROOT_ID, TRASH_ID):
             raise InvalidArgument("the root directory and the trash cannot be deleted", where=path, todo="")
         inside = (entry.parent, entry.id) if entry.directory else (entry.parent,)
-        async with self._context.locks.hold(entry.id), self._context.directories.hold(*inside):
+        async with self._context.locks.hold(entry.id), self._directories.hold(*inside):
             entry = self._reload(entry)
             if entry.directory:
                 if self._context.tables.children.get(entry.id):
@@ -414,25 +420,23 @@ class Namespace:
             )
         names = paths.split_new(target)
         parent = await self.resolve_parent(names, False, entry.owner)
-        async with self._context.locks.hold(entry.id), self._context.directories.hold(parent.id):
+        async with self._context.locks.hold(entry.id), self._directories.hold(parent.id):
             self._check_directory_unchanged(parent, target)
             entry = self._reload(entry)
             if entry.parent != TRASH_ID:
                 return entry
-            if self._context.ledger.is_purged(entry):
+            if self._space.ledger.is_purged(entry):
                 raise FailedPrecondition(
                     "the volume is being permanently removed and cannot be recovered",
                     where=entry.original_path,
                     todo="",
                 )
             self._check_target_free(parent, names[-1], target)
-            account = self._context.ledger.account(entry.id)
+            account = self._space.ledger.account(entry.id)
             assert account is not None
             growth = max(0, entry.size + account.held - account.charged)
-            inherited = self._context.ledger.inheritance_on_recovery(entry)
-            with self._context.reserve_space(
-                entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id
-            ):
+            inherited = self._space.ledger.inheritance_on_recovery(entry)
+            with self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
                 )
@@ -478,7 +482,7 @@ class Namespace:
         parent = await self.resolve_parent(names, False, entry.owner)
         # Directory moves also lock the root, so that two concurrent moves cannot create a cycle.
         concerned = (entry.parent, parent.id, ROOT_ID) if entry.directory else (entry.parent, parent.id)
-        async with self._context.locks.hold(entry.id), self._context.directories.hold(*concerned):
+        async with self._context.locks.hold(entry.id), self._directories.hold(*concerned):
             self._check_directory_unchanged(parent, target)
             entry = self._reload(entry)
             source = self._context.tables.path(entry)
@@ -503,7 +507,7 @@ class Namespace:
                 return entry
             where = self._context.tables.path(entry)
             paths.check_size(size, self._context.config, where=where)
-            with self._context.reserve_space(entry.pool, size - entry.size, tenant_of(entry.owner, entry.labels)):
+            with self._space.reserve_space(entry.pool, size - entry.size, tenant_of(entry.owner, entry.labels)):
                 changed = msgspec.structs.replace(entry, size=size)
                 await self._context.state.commit(changed)
             return changed

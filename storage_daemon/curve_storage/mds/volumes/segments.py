@@ -8,6 +8,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
@@ -35,6 +36,7 @@ class Segments:
     def __init__(
         self,
         context: MdsContext,
+        pools: OpenPools,
         caller: CopysetCaller,
         namespace: Namespace,
         sessions: Sessions,
@@ -47,6 +49,7 @@ class Segments:
         self._facts = facts
         self._allocations = allocations
         self._context = context
+        self._pools = pools
         self._caller = caller
         self._namespace = namespace
         self._sessions = sessions
@@ -98,7 +101,7 @@ class Segments:
         limit = min(timeout, self._context.config.fence_timeout)
         entry = await self._attachments.fence(entry, timeout)
         pool, copysets = self.choose(entry)
-        with self._context.allocating_in(pool.id):
+        with self._pools.allocating_in(pool.id):
             await self._fence_new(entry, sorted(set(copysets)), timeout)
             await self._facts.send_key(entry, sorted(set(copysets)), limit)
             if entry.sn:
@@ -162,7 +165,7 @@ class Segments:
         """
         where = self._context.tables.path(entry)
         now = self._context.clock.monotonic()
-        pool = self._context.require_pool(entry.pool)
+        pool = self._pools.require_pool(entry.pool)
         all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
         sample = (
             all_copysets

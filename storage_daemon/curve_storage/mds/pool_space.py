@@ -1,0 +1,139 @@
+"""Account for the space of each pool: its capacity, what its volumes are charged, and what requests have reserved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from curve_storage.errors import Unavailable
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import PoolRecord
+from curve_storage.mds.view import capacity, trash
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.ledger import SpaceLedger
+from curve_storage.mds.view.open_pools import OpenPools
+from curve_storage.mds.view.reports import OnlineState
+from curve_storage.units import format_size
+
+
+class PoolSpace:
+    """Decides whether a new or larger volume fits into its pool, and chooses what to purge from the trash if not.
+
+    Attributes:
+        ledger: What each volume is charged.
+        early_purges: The volumes in the trash that have given their space to a request. The garbage collector purges
+            them, and removes them from this set.
+    """
+
+    def __init__(self, context: MdsContext, pools: OpenPools) -> None:
+        self._context = context
+        self._pools = pools
+        self.ledger = SpaceLedger(context.tables)
+        self.early_purges: set[int] = set()
+        # The bytes reserved by volume creations and expansions that are in progress, by pool name.
+        self._reserved_bytes: dict[str, int] = {}
+
+    def pool_used(self, pool: PoolRecord) -> int:
+        """Return the used bytes of the pool's disks, after replication."""
+        return (
+            sum(self._context.disk_usage(member)[1] for member in self._context.members_of_pool(pool)) // pool.replicas
+        )
+
+    def pool_capacity(self, pool: PoolRecord, *, with_offline: bool = False) -> int:
+        """Return the usable capacity of the pool in bytes, after replication."""
+        now = self._context.clock.monotonic()
+        present: list[capacity.Disk] = []
+        lost: list[capacity.Disk] = []
+        for member in self._context.members_of_pool(pool):
+            record = self._context.tables.chunkservers.get(member)
+            if record is None or record.admin == RETIRED:
+                continue
+            disks = (
+                lost
+                if not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
+                else present
+            )
+            disks.append(capacity.Disk(record.zone, record.machine, self._context.disk_usage(member)[0]))
+        counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
+        return capacity.usable_bytes(counted, pool.replicas, pool.zones)
+
+    def installed_capacity(self, pool: str) -> int:
+        """Return the usable bytes of a pool including its offline disks, so that an outage does not reduce it."""
+        return self.pool_capacity(self._pools.require_pool(pool), with_offline=True)
+
+    def provisioned_bytes(self, pool: str) -> int:
+        """Return the bytes that are charged to the volumes of a pool or reserved for requests in progress."""
+        return self.ledger.totals(pool).charged + self._reserved_bytes.get(pool, 0)
+
+    def unprovisioned_bytes(self, pool: str, *, with_offline: bool = False) -> int:
+        """Return the bytes that can still be provisioned in a pool, counting as free what purging the trash frees.
+
+        Raises:
+            FailedPrecondition: There is no such pool.
+        """
+        return capacity.unprovisioned_bytes(
+            capacity=self.pool_capacity(self._pools.require_pool(pool), with_offline=with_offline),
+            provisioned=self.provisioned_bytes(pool) - self.ledger.totals(pool).reclaimable,
+            over_provisioning=self._context.config.over_provisioning,
+        )
+
+    @contextmanager
+    def reserve_space(
+        self, pool: str, size: int, tenant: str = "", *, inherited: int = 0, recovered: int = 0
+    ) -> Iterator[None]:
+        """Reserve `size` bytes while a volume is being created or extended, so that they cannot be provisioned twice.
+
+        If the pool is too full, volumes in the trash are chosen to make room. They are purged only if the `with` block
+        ends without an error.
+
+        Args:
+            tenant: Who needs the space; see `ledger.tenant_of`.
+            inherited: The part of `size` that is charged to deleted volumes now, and that the new volume takes over.
+            recovered: The ID of a volume that must not be purged, because the space is for its recovery.
+
+        Raises:
+            PoolFull: The bytes do not fit.
+            Unavailable: That depends on deleted volumes which have not been measured yet.
+            FailedPrecondition: There is no such pool.
+        """
+        usable = self.pool_capacity(self._pools.require_pool(pool))
+        factor = self._context.config.over_provisioning
+        provisioned = self.provisioned_bytes(pool) - inherited
+        freed = 0
+        chosen: list[int] = []
+        if size and (missing := provisioned + size - int(usable * factor)) > 0:
+            # An estimate can be far too high, so it must not cause a purge or a final refusal.
+            if estimates := self.ledger.totals(pool).estimates:
+                raise Unavailable(
+                    f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "
+                    "still being measured",
+                    where=f"pool {pool}",
+                    todo="Retry. If chunkservers are down, start them, or empty the trash: curve volume purge",
+                )
+            chosen, freed = trash.choose_to_purge(
+                self.ledger, pool, self.installed_capacity(pool), missing,
+                tenant=tenant, may_purge=lambda volumes: recovered not in volumes,
+            )  # fmt: skip
+        capacity.check_provisioning(
+            pool=pool, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
+            protected=self.ledger.totals(pool).reclaimable - freed,
+        )  # fmt: skip
+        self.ledger.begin_early_purge(chosen)
+        self._reserved_bytes[pool] = self._reserved_bytes.get(pool, 0) + size - inherited
+        try:
+            yield
+        except BaseException:
+            self.ledger.cancel_early_purge(chosen)
+            raise
+        finally:
+            self._reserved_bytes[pool] -= size - inherited
+        self.early_purges.update(chosen)
+
+    def purge_early(self, volumes: list[int]) -> None:
+        """Have these volumes in the trash purged, and count their space as free from now on."""
+        self.ledger.begin_early_purge(volumes)
+        self.early_purges.update(volumes)
+
+    def has_reservations(self, pool: str) -> bool:
+        """Return whether a request that has reserved space in this pool is still in progress."""
+        return bool(self._reserved_bytes.get(pool))
