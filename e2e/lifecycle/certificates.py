@@ -10,6 +10,8 @@ import hashlib
 from datetime import UTC, datetime
 from typing import Any
 
+from curve_kube.objects.core import Secret
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.kube.secrets import data
 from curve_operator.pki import authority as tls
@@ -24,7 +26,7 @@ AUTHORITIES = (f"{CLUSTER}-ca", f"{CLUSTER}-etcd-ca")
 def _secret_values(site: LifecycleInstallation, key: str) -> dict[str, bytes]:
     """Return the value of `key` in each TLS Secret, by Secret name."""
     items: list[dict[str, Any]] = site.kube_cluster.get("secrets", "-n", NAMESPACE)["items"]
-    found = {item["metadata"]["name"]: data(item, key) for item in items}
+    found = {item["metadata"]["name"]: data(from_manifest(Secret, item), key) for item in items}
     return {name: value for name, value in found.items() if value and name.endswith("-tls")}
 
 
@@ -57,7 +59,7 @@ def _replace(site: LifecycleInstallation, what: str, key: str, *commands: tuple[
 
 def _renew_nodes(site: LifecycleInstallation) -> None:
     """Give each node a valid certificate that is due for renewal, and wait until the node renews it."""
-    authority = parse_authority(site.kube_cluster.get("secret", AUTHORITIES[0], "-n", NAMESPACE))
+    authority = parse_authority(from_manifest(Secret, site.kube_cluster.get("secret", AUTHORITIES[0], "-n", NAMESPACE)))
     assert authority is not None
     long_ago = datetime.now(UTC) - tls.LEAF_LIFETIME / 2
     due = {}

@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import inventory, names
 from curve_storage.errors import (
     Aborted,
@@ -120,7 +122,7 @@ class Kubectl:
         running = [
             pod
             for pod in pods
-            if inventory.component_of(pod, self.namespace) == component
+            if inventory.component_of(from_manifest(Pod, pod), self.namespace) == component
             and node in ("", pod["spec"].get("nodeName"))
             and any(
                 each["name"] == container and "running" in each["state"]
@@ -134,5 +136,7 @@ class Kubectl:
                 todo="Check the namespace, and that the CSI drivers are installed and their pods can start",
             )
         # A pod on a failed node still counts as running, but is not ready.
-        best = max(running, key=lambda pod: (inventory.is_ready(pod), "deletionTimestamp" not in pod["metadata"]))
+        best = max(
+            running, key=lambda pod: (from_manifest(Pod, pod).is_ready, "deletionTimestamp" not in pod["metadata"])
+        )
         return best["metadata"]["name"], f"--container={container}"

@@ -11,6 +11,9 @@ from typing import Any
 
 import msgspec
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
 from curve_kubectl import proxy
 from curve_kubectl.client import Kubectl
 from curve_operator import inventory
@@ -47,7 +50,7 @@ class Collector:
         return [
             each
             for each in self.objects
-            if each["kind"] == "Pod" and inventory.component_of(each, self.kubectl.namespace)
+            if each["kind"] == "Pod" and inventory.component_of(from_manifest(Pod, each), self.kubectl.namespace)
         ]
 
     def collect(self) -> ClusterState:
@@ -73,7 +76,8 @@ class Collector:
     async def _list_objects(self) -> None:
         failures: dict[str, str] = {}
 
-        async def list_resource(resource: inventory.Resource) -> Sequence[dict[str, Any]]:
+        async def list_resource(kind: type[KubeObject]) -> Sequence[dict[str, Any]]:
+            resource = kind.resource
             try:
                 return await api.list(resource.api_version, resource.plural)
             except CurveError as error:
@@ -84,9 +88,12 @@ class Collector:
             return []
 
         async with proxy.connect(self.socket) as api:
-            lists = await asyncio.gather(*map(list_resource, inventory.RESOURCES))
+            lists = await asyncio.gather(*map(list_resource, inventory.KINDS))
         self.objects = [each for found in lists for each in found]
-        self.records = inventory.convert(self.objects, self.kubectl.namespace, failures)
+        typed = [
+            from_manifest(kind, each) for kind, found in zip(inventory.KINDS, lists, strict=True) for each in found
+        ]
+        self.records = inventory.convert(typed, self.kubectl.namespace, failures)
 
     def _ask_mds(self) -> ClusterState:
         try:
@@ -106,7 +113,8 @@ class Collector:
                 return samples.Scrape(target=target, time=time.time(), error=str(error))
 
         async with proxy.connect(self.socket) as api:
-            return await asyncio.gather(*map(scrape, inventory.find_targets(self.pods, self.kubectl.namespace)))
+            pods = [from_manifest(Pod, each) for each in self.pods]
+            return await asyncio.gather(*map(scrape, inventory.find_targets(pods, self.kubectl.namespace)))
 
 
 @contextmanager

@@ -12,12 +12,13 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_kubectl import bench, dashboard, options, preflight, probe_pod, replication, restore, status, support, trash
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_kubectl.migrate.command import migrate_claims
 from curve_kubectl.options import OutputOption
-from curve_operator import inventory
 from curve_storage.cli import diagnosis, exits, key_generation
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
@@ -126,7 +127,7 @@ def explain_claims(
     if kind not in ("pvc", "persistentvolumeclaim", "pod") or not name:
         raise InvalidArgument(f"cannot explain {target!r}", todo="Use the form pvc/NAME or pod/NAME")
     user: Kubectl = context.obj.for_claims()
-    claims = inventory.claims_of(user.get(target)[0]) if kind == "pod" else [name]
+    claims = from_manifest(Pod, user.get(target)[0]).claim_names if kind == "pod" else [name]
     if claims:
         # This reports a claim that does not exist, which is one reason for a pod to be stuck.
         user.get("pvc", *claims)

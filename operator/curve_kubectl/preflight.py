@@ -14,9 +14,11 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from curve_kube.objects.core import Node
+from curve_kube.objects.decoding import from_manifest
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
-from curve_operator import inventory, names
+from curve_operator import names
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.headroom import KEEP_FREE
@@ -75,7 +77,7 @@ Survey = Mapping[str, NodeFacts | CurveError]
 def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, directory: str, timeout: float) -> Survey:
     """Inspect the selected Linux nodes from privileged pods, which must start within `timeout` seconds."""
     nodes = kubectl.get("nodes", "--selector=" + ",".join(filter(None, ["kubernetes.io/os!=windows", selector])))
-    ready = [node["metadata"]["name"] for node in nodes if inventory.is_ready(node)]
+    ready = [node["metadata"]["name"] for node in nodes if from_manifest(Node, node).is_ready]
     if not ready:
         raise NotFound("no ready Linux node was found", todo="Check `kubectl get nodes` and --selector")
     unready = CurveError("the node is not ready", todo="Repair the node, or exclude it with --selector")

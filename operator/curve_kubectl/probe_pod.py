@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_kubectl import probe
 from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
@@ -26,7 +28,7 @@ def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict
         pods = [
             each
             for each in kubectl.list_driver_pods()
-            if inventory.component_of(each, kubectl.namespace) == "controller"
+            if inventory.component_of(from_manifest(Pod, each), kubectl.namespace) == "controller"
         ]
         if not pods:
             raise InvalidArgument(
@@ -70,7 +72,7 @@ def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> dict[str
             return pod
         if pod["status"]["phase"] == "Failed" or time.monotonic() >= deadline:
             warnings = kubectl.get("events", f"--field-selector=type=Warning,involvedObject.name={name}")
-            cause = "; ".join(each["message"] for each in warnings) or inventory.find_problem(pod)
+            cause = "; ".join(each["message"] for each in warnings) or inventory.find_problem(from_manifest(Pod, pod))
             raise DeadlineExceeded(
                 f"the pod {name} did not start: {cause}", todo="Check the image and the node, or raise --timeout"
             )

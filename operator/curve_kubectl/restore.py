@@ -16,11 +16,12 @@ from typing import Annotated, Any
 
 import typer
 
+from curve_kube.objects.core import Node
+from curve_kube.objects.decoding import from_manifest
 from curve_kubectl import claim_backups
 from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time, printable
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.options import OutputOption
-from curve_operator import inventory
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.telemetry.claims import NAMESPACE_LABEL
@@ -275,7 +276,7 @@ def choose_node(user: Kubectl, storage_class: Mapping[str, Any]) -> str:
     if storage_class.get("allowedTopologies") or storage_class.get("parameters", {}).get("accessibility") == "zone":
         return ""
     nodes = user.get("nodes", f"--selector=topology.{storage_class['provisioner']}/reachable=true")
-    return next((str(each["metadata"]["name"]) for each in nodes if inventory.is_ready(each)), "")
+    return next((str(each["metadata"]["name"]) for each in nodes if from_manifest(Node, each).is_ready), "")
 
 
 def clean_up(user: Kubectl) -> None:

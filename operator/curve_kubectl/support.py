@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_kubectl import proxy
 from curve_kubectl.collector import Collector
 from curve_kubectl.redaction import Redactor
@@ -74,8 +76,8 @@ def _select_objects(collector: Collector) -> list[dict[str, Any]]:
         if kind == "Pod":
             # The operator may run in another namespace.
             return (
-                bool(inventory.component_of(item, own_namespace))
-                or inventory.component_of(item, namespace) == "operator"
+                bool(inventory.component_of(from_manifest(Pod, item), own_namespace))
+                or inventory.component_of(from_manifest(Pod, item), namespace) == "operator"
             )
         if item["apiVersion"] == names.API and namespace == own_namespace:
             return True

@@ -6,11 +6,16 @@ import argparse
 import asyncio
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Secret
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource, CustomResourceDefinition
+from curve_kube.objects.meta import HELM_RELEASE
 from curve_operator import names
 from curve_operator.api import crd, kinds
-from curve_operator.kube.client import KubeClient, connect
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.stored_status import read_status
+from curve_operator.kube.connection import connect
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
 
 HELM_FIELD_MANAGER = "helm"
@@ -23,32 +28,31 @@ POLL_INTERVAL = 1.0
 async def apply_crds(kube: KubeClient) -> None:
     """Create or update the CustomResourceDefinitions of this version of the operator."""
     for resource in kinds.ALL:
-        await kube.apply(crd.definition(resource), HELM_FIELD_MANAGER)
+        await kube.apply(CustomResourceDefinition, crd.definition(resource), HELM_FIELD_MANAGER)
         print(f"applied the CustomResourceDefinition of {resource.kind}")
 
 
-def check_unused(cluster: Mapping[str, Any]) -> None:
+def check_unused(cluster: CurveCluster) -> None:
     """Raise FailedPrecondition if a CurveCluster's status shows data and its deletion has not been confirmed.
 
     Admission policies normally refuse this earlier, but Kubernetes 1.29 has none, and a deletion cannot be undone.
     """
-    metadata = cluster["metadata"]
-    status = cluster.get("status") or {}
-    name = metadata["name"]
-    confirmed = (metadata.get("annotations") or {}).get(names.ANNOTATION_CONFIRM) == name
-    if confirmed or cluster["spec"].get("cleanupConfirm") == "Confirm":
+    name = cluster.name
+    confirmed = cluster.metadata.annotations.get(names.ANNOTATION_CONFIRM) == name
+    if confirmed or cluster.spec.get("cleanupConfirm") == "Confirm":
         return
-    volumes = max(status.get("volumes", 0) - status.get("storeVolumes", 0), 0)
-    filesystems = status.get("filesystemsInUse", 0)
+    status = read_status(ClusterStatus, cluster.status)
+    volumes = max(status.volumes - status.store_volumes, 0)
+    filesystems = status.filesystems_in_use
     if volumes or filesystems:
         raise FailedPrecondition(
             f"cannot delete CurveCluster {name}: it has {volumes} volume(s) and {filesystems} file system(s) in use",
             todo=f"Delete their PVCs first, or lose them: kubectl annotate curvecluster {name} "
-            f"-n {metadata['namespace']} {names.ANNOTATION_CONFIRM}={name}",
+            f"-n {cluster.namespace} {names.ANNOTATION_CONFIRM}={name}",
         )
 
 
-def is_uninstalling(release: str, records: Sequence[Mapping[str, str]], resource: Mapping[str, Any]) -> bool:
+def is_uninstalling(release: str, records: Sequence[Mapping[str, str]], resource: CustomResource) -> bool:
     """Return whether a resource may be deleted because Helm is uninstalling `release`.
 
     Args:
@@ -57,18 +61,18 @@ def is_uninstalling(release: str, records: Sequence[Mapping[str, str]], resource
     """
     if records:
         return max(records, key=lambda labels: int(labels["version"]))["status"] == "uninstalling"
-    return (resource["metadata"].get("annotations") or {}).get("meta.helm.sh/release-name") == release
+    return resource.metadata.annotations.get(HELM_RELEASE) == release
 
 
 async def check_uninstalling(kube: KubeClient, namespace: str, release: str, name: str, filesystem: str) -> None:
     """Raise FailedPrecondition if something other than `helm uninstall`, such as `kubectl apply`, created the Job."""
-    secrets = await kube.list("v1", "Secret", namespace, f"owner=helm,name={release}")
-    records = [each["metadata"]["labels"] for each in secrets]
-    for kind, each in ((names.KIND, name), (names.FILESYSTEM_KIND, filesystem)):
-        resource = await kube.get(names.API, kind, each, namespace) if each else None
+    secrets = kube.list(Secret, namespace, labels=f"owner=helm,name={release}", strict=True, only_metadata=True)
+    records = [each.metadata.labels async for each in secrets]
+    for kind, each in ((CurveCluster, name), (CurveFilesystem, filesystem)):
+        resource = await kube.get(kind, each, namespace) if each else None
         if resource and not is_uninstalling(release, records, resource):
             raise FailedPrecondition(
-                f"refusing to delete {kind} {each}: Helm is not uninstalling the release {release}",
+                f"refusing to delete {kind.resource.kind} {each}: Helm is not uninstalling the release {release}",
                 todo="Delete this Job, and do not apply the chart's hooks yourself",
             )
 
@@ -81,30 +85,31 @@ async def delete_cluster(kube: KubeClient, namespace: str, name: str, filesystem
         DeadlineExceeded: The operator has not finished within `timeout` seconds.
     """
     deadline = asyncio.get_running_loop().time() + timeout
-    if cluster := await kube.get(names.API, names.KIND, name, namespace):
+    if cluster := await kube.get(CurveCluster, name, namespace):
         check_unused(cluster)
-    await _delete(kube, names.KIND, namespace, name, deadline)
+    await _delete(kube, CurveCluster, namespace, name, deadline)
     # The operator deletes an empty file system with its cluster, but leaves one that held data.
     if filesystem:
-        await _delete(kube, names.FILESYSTEM_KIND, namespace, filesystem, deadline)
+        await _delete(kube, CurveFilesystem, namespace, filesystem, deadline)
 
 
-async def _delete(kube: KubeClient, kind: str, namespace: str, name: str, deadline: float) -> None:
+async def _delete(kube: KubeClient, kind: type[CustomResource], namespace: str, name: str, deadline: float) -> None:
     while True:
         try:
-            found = await kube.get(names.API, kind, name, namespace)
+            found = await kube.get(kind, name, namespace)
             if found is None:
-                print(f"deleted {kind} {name}")
+                print(f"deleted {kind.resource.kind} {name}")
                 return
-            reason = (found.get("status") or {}).get("message") or "the operator has not removed its finalizer"
-            if not found["metadata"].get("deletionTimestamp"):
-                await kube.delete(names.API, kind, name, namespace)
+            reason = found.status.get("message") or "the operator has not removed its finalizer"
+            if not found.is_deleting:
+                await kube.delete(kind, name, namespace)
         # An admission policy answers InvalidArgument for as long as the status still shows data.
         except (InvalidArgument, Unavailable) as error:
             reason = str(error)
         if asyncio.get_running_loop().time() >= deadline:
             raise DeadlineExceeded(
-                f"{kind} {name} has not been deleted: {reason}", todo="Remove the cause and repeat `helm uninstall`"
+                f"{kind.resource.kind} {name} has not been deleted: {reason}",
+                todo="Remove the cause and repeat `helm uninstall`",
             )
         await asyncio.sleep(POLL_INTERVAL)
 

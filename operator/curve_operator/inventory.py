@@ -8,42 +8,56 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import TypeVar
 
+import msgspec
+
+from curve_kube.objects.core import Event, Node
+from curve_kube.objects.custom import (
+    CurveCluster,
+    CurveFilesystem,
+    CurveReplication,
+    CurveSnapshotSchedule,
+    CustomResource,
+)
+from curve_kube.objects.meta import SELECTED_NODE, KubeObject, LabelSelector, Record, find_condition
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass
+from curve_kube.objects.storage import (
+    CSIDriver,
+    CsiSource,
+    PersistentVolume,
+    PersistentVolumeClaim,
+    StorageClass,
+    VolumeAttachment,
+)
 from curve_operator import names
 from curve_operator.schedule_coverage import Candidate, assign_schedules
 from curve_storage.diagnosis import kube
 from curve_storage.diagnosis.samples import Target
+from curve_storage.system.network import join_address
 
-Object = Mapping[str, Any]
+K = TypeVar("K", bound=KubeObject)
 
-
-class Resource(NamedTuple):
-    """A kind of object that is listed in all namespaces."""
-
-    api_version: str
-    kind: str
-    plural: str
-
-
-_FIELDS = {
-    Resource("v1", "PersistentVolumeClaim", "persistentvolumeclaims"): "claims",
-    Resource("v1", "PersistentVolume", "persistentvolumes"): "claims",
-    Resource("v1", "Pod", "pods"): "pods",
-    Resource("v1", "Node", "nodes"): "nodes",
-    Resource("v1", "Event", "events"): "events",
-    Resource("storage.k8s.io/v1", "StorageClass", "storageclasses"): "classes",
-    Resource("storage.k8s.io/v1", "CSIDriver", "csidrivers"): "drivers",
-    Resource("storage.k8s.io/v1", "VolumeAttachment", "volumeattachments"): "attachments",
-    Resource(names.SNAPSHOT_API, "VolumeSnapshot", "volumesnapshots"): "snapshots",
-    Resource(names.SNAPSHOT_API, "VolumeSnapshotClass", "volumesnapshotclasses"): "snapshot_classes",
-    Resource(names.API, names.KIND, names.PLURAL): "conditions",
-    Resource(names.API, names.FILESYSTEM_KIND, "curvefilesystems"): "conditions",
-    Resource(names.API, names.REPLICATION_KIND, "curvereplications"): "conditions",
-    Resource(names.API, names.SCHEDULE_KIND, "curvesnapshotschedules"): "schedules",
+_FIELDS: dict[type[KubeObject], str] = {
+    PersistentVolumeClaim: "claims",
+    PersistentVolume: "claims",
+    Pod: "pods",
+    Node: "nodes",
+    Event: "events",
+    StorageClass: "classes",
+    CSIDriver: "drivers",
+    VolumeAttachment: "attachments",
+    VolumeSnapshot: "snapshots",
+    VolumeSnapshotClass: "snapshot_classes",
+    CurveCluster: "conditions",
+    CurveFilesystem: "conditions",
+    CurveReplication: "conditions",
+    CurveSnapshotSchedule: "schedules",
 }
-"""The field of `kube.Kubernetes` that is unknown without each resource."""
-RESOURCES = tuple(_FIELDS)
+"""The field of `kube.Kubernetes` that is unknown without each kind."""
+KINDS = tuple(_FIELDS)
+"""The kinds that a diagnosis needs."""
 
 APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi", "curve-operator")
 _UNSCRAPED = ("", "etcd", "controller", "node", "snapshot-controller")
@@ -55,48 +69,67 @@ _MAX_SECONDS = 2**37
 _MAX_EVENT_LENGTH = 4096
 
 
-def convert(objects: Iterable[Object], namespace: str, failures: Mapping[str, str] | None = None) -> kube.Kubernetes:
+class _ScheduleSpec(Record, frozen=True):
+    """The fields of a schedule's spec that a diagnosis shows. Unlike the operator's model, this rejects no value."""
+
+    schedule: str = ""
+    time_zone: str = "UTC"
+    selector: LabelSelector | None = None
+    volume_snapshot_class_name: str = ""
+    suspend: bool = False
+
+
+class _ScheduleStatus(Record, frozen=True):
+    """The same for a schedule's status."""
+
+    phase: str = ""
+    message: str = ""
+    last_schedule_time: str | None = None
+    next_schedule_time: str | None = None
+
+
+def convert(
+    objects: Iterable[KubeObject], namespace: str, failures: Mapping[str, str] | None = None
+) -> kube.Kubernetes:
     """Convert the Kubernetes objects that concern one Curve cluster to the compact records that a diagnosis uses.
 
     Args:
-        objects: The objects of `RESOURCES`, each with its `kind`.
-        failures: The reason for each kind that could not be listed.
+        objects: The objects of `KINDS`.
+        failures: The reason for each kind that could not be listed, by the name of the kind.
     """
     failures = failures or {}
-    by_kind: dict[str, list[Object]] = defaultdict(list)
-    for each in objects:
-        by_kind[each["kind"]].append(each)
-    classes = [_storage_class(each) for each in by_kind["StorageClass"]]
-    claims = _select_claims(by_kind, classes, namespace)
-    keys = {(claim.namespace, claim.name) for claim in claims}
-    volumes = {claim.persistent_volume for claim in claims}
-    unfinished = [each for each in by_kind["Pod"] if _dig(each, "status", "phase") not in ("Succeeded", "Failed")]
+    objects = list(objects)
+    classes = [_storage_class(each) for each in _of_kind(objects, StorageClass)]
+    claims = _select_claims(objects, classes, namespace)
+    claim_keys = {(claim.namespace, claim.name) for claim in claims}
+    volume_names = {claim.persistent_volume for claim in claims}
+
+    unfinished = [pod for pod in _of_kind(objects, Pod) if not pod.has_ended]
     pods = [_pod(each, namespace) for each in unfinished]
-    pods = [pod for pod in pods if pod.component or any((pod.namespace, name) in keys for name in pod.claims)]
-    snapshot_classes = {each.name: each for each in map(_snapshot_class, by_kind["VolumeSnapshotClass"])}
-    snapshots = [_snapshot(each, snapshot_classes) for each in by_kind["VolumeSnapshot"]]
-    _add_schedules(claims, by_kind, snapshot_classes)
-    own = [each for kind in (names.KIND, names.FILESYSTEM_KIND, names.REPLICATION_KIND) for each in by_kind[kind]]
-    own = [each for each in own if each["metadata"]["namespace"] == namespace] + by_kind[names.SCHEDULE_KIND]
+    driver_pods = None if "Pod" in failures else unfinished
+    attachments = [_attachment(each) for each in _of_kind(objects, VolumeAttachment)]
+
+    snapshot_classes = {each.name: _snapshot_class(each) for each in _of_kind(objects, VolumeSnapshotClass)}
+    snapshots = [_snapshot(each, snapshot_classes) for each in _of_kind(objects, VolumeSnapshot)]
+    _add_schedules(claims, objects, snapshot_classes)
+
     records = kube.Kubernetes(
         claims=claims,
         classes=classes,
-        drivers=[
-            _driver(each["metadata"]["name"], None if "Pod" in failures else unfinished, namespace)
-            for each in by_kind["CSIDriver"]
-        ],
-        attachments=[
-            each for each in map(_attachment, by_kind["VolumeAttachment"]) if each.persistent_volume in volumes
-        ],
-        pods=pods,
-        nodes=[_node(each) for each in by_kind["Node"]],
-        conditions=[_condition(owner, each) for owner in own for each in _dig(owner, "status", "conditions") or []],
-        snapshots=[each for each in snapshots if (each.namespace, each.claim) in keys],
+        drivers=[_driver(each.name, driver_pods, namespace) for each in _of_kind(objects, CSIDriver)],
+        attachments=[each for each in attachments if each.persistent_volume in volume_names],
+        pods=[pod for pod in pods if pod.component or any((pod.namespace, name) in claim_keys for name in pod.claims)],
+        nodes=[_node(each) for each in _of_kind(objects, Node)],
+        conditions=_conditions(objects, namespace),
+        snapshots=[each for each in snapshots if (each.namespace, each.claim) in claim_keys],
         snapshot_classes=list(snapshot_classes.values()),
-        unknown={field: failures[resource.kind] for resource, field in _FIELDS.items() if resource.kind in failures},
+        unknown={
+            field: failures[kind.resource.kind] for kind, field in _FIELDS.items() if kind.resource.kind in failures
+        },
     )
     subjects = list_subjects(records)
-    events = sorted(map(_event, filter(_is_in_subjects_namespace, by_kind["Event"])), key=lambda event: event.time)
+    events = [_event(each) for each in _of_kind(objects, Event) if _is_in_subjects_namespace(each)]
+    events.sort(key=lambda event: event.time)
     records.events = [
         each for each in events if each.namespace == namespace or (each.kind, each.namespace, each.name) in subjects
     ]
@@ -114,75 +147,54 @@ def list_subjects(records: kube.Kubernetes) -> set[tuple[str, str, str]]:
     }
 
 
-def find_targets(pods: Iterable[Object], namespace: str) -> list[Target]:
+def find_targets(pods: Iterable[Pod], namespace: str) -> list[Target]:
     """Return the metrics addresses of the running storage daemons, volume hosts and operators, named by pod."""
-    return [
-        Target(
-            name=pod["metadata"]["name"],
-            component=component,
-            node=pod["spec"].get("nodeName", ""),
-            address=f"[{ip}]:{port['containerPort']}" if ":" in ip else f"{ip}:{port['containerPort']}",
-        )
-        for pod in pods
-        if (component := component_of(pod, namespace)) not in _UNSCRAPED
-        and _dig(pod, "status", "phase") == "Running"
-        and (ip := pod["status"].get("podIP"))
-        for container in pod["spec"]["containers"]
-        for port in container.get("ports") or []
-        if port.get("name") == "http"
-    ]
+    targets = []
+    for pod in pods:
+        component = component_of(pod, namespace)
+        if component in _UNSCRAPED or pod.status.phase != "Running" or not pod.status.pod_ip:
+            continue
+        for container in pod.spec.containers:
+            for port in container.ports:
+                if port.name == "http":
+                    address = join_address(pod.status.pod_ip, port.container_port)
+                    targets.append(Target(name=pod.name, component=component, node=pod.spec.node_name, address=address))
+    return targets
 
 
-def component_of(pod: Object, namespace: str) -> str:
+def component_of(pod: KubeObject, namespace: str) -> str:
     """Return the part of Curve that a pod runs, or "". Labels outside `namespace` are not trusted."""
-    labels = pod["metadata"].get("labels") or {}
+    labels = pod.metadata.labels
     application = labels.get(names.LABEL_NAME, "")
-    if pod["metadata"]["namespace"] != namespace or application not in APPLICATIONS:
+    if pod.namespace != namespace or application not in APPLICATIONS:
         return ""
-    return str(labels.get(names.LABEL_COMPONENT) or application.removeprefix("curve-"))
+    return labels.get(names.LABEL_COMPONENT) or application.removeprefix("curve-")
 
 
-def is_ready(item: Object) -> bool:
-    """Return whether a pod or node is ready."""
-    return any(
-        each["type"] == "Ready" and each["status"] == "True" for each in _dig(item, "status", "conditions") or []
-    )
-
-
-def find_problem(pod: Object) -> str:
+def find_problem(pod: Pod) -> str:
     """Return why a pod is not scheduled or why one of its containers is waiting, or ""."""
-    status = pod.get("status") or {}
-    causes = [
-        each for each in status.get("conditions") or [] if (each["type"], each["status"]) == ("PodScheduled", "False")
-    ]
-    for field in ("initContainerStatuses", "containerStatuses"):
-        causes += filter(None, (_dig(each, "state", "waiting") for each in status.get(field) or []))
-    return ": ".join(filter(None, (causes[0].get("reason"), causes[0].get("message")))) if causes else ""
-
-
-def claims_of(pod: Object) -> list[str]:
-    """Return the names of a pod's claims, including those of its ephemeral volumes."""
-    return [
-        _dig(each, "persistentVolumeClaim", "claimName") or f"{pod['metadata']['name']}-{each['name']}"
-        for each in pod["spec"].get("volumes") or []
-        if "persistentVolumeClaim" in each or "ephemeral" in each
-    ]
+    scheduled = find_condition(pod.status.conditions, "PodScheduled")
+    containers = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    waiting = next((each.state.waiting for each in containers if each.state.waiting), None)
+    cause = scheduled if scheduled is not None and scheduled.status == "False" else waiting
+    return ": ".join(filter(None, (cause.reason, cause.message))) if cause else ""
 
 
 def _select_claims(
-    by_kind: Mapping[str, list[Object]], classes: Sequence[kube.StorageClass], namespace: str
+    objects: Sequence[KubeObject], classes: Sequence[kube.StorageClass], namespace: str
 ) -> list[kube.Claim]:
     """Return the claims of this cluster's drivers, and the unbound ones whose class or Curve driver is missing."""
-    own = {name for pod in by_kind["Pod"] if component_of(pod, namespace) for name in _drivers_of(pod)}
-    served = {name for pod in by_kind["Pod"] for name in _drivers_of(pod)}
+    pods = _of_kind(objects, Pod)
+    own = {name for pod in pods if component_of(pod, namespace) for name in _drivers_of(pod)}
+    served = {name for pod in pods for name in _drivers_of(pod)}
     provisioners = {each.name: each.provisioner for each in classes}
-    volumes = {each["metadata"]["name"]: each for each in by_kind["PersistentVolume"]}
+    volumes = {each.name: each for each in _of_kind(objects, PersistentVolume)}
     claims = []
-    for item in by_kind["PersistentVolumeClaim"]:
-        volume = named = volumes.get(item["spec"].get("volumeName"))
+    for item in _of_kind(objects, PersistentVolumeClaim):
+        named = volumes.get(item.spec.volume_name)
         # Anyone can name a volume in a claim. Only the volume's own reference proves that it belongs to the claim.
-        if _dig(volume, "spec", "claimRef", "uid") != item["metadata"].get("uid"):
-            volume = None
+        reference = named.spec.claim_ref if named else None
+        volume = named if reference is not None and reference.uid == item.uid else None
         claim = _claim(item, volume)
         claim.migrating = claim.phase != "Pending" and not volume and _is_migrating(item, named, namespace)
         driver = claim.driver if volume else provisioners.get(claim.storage_class)
@@ -191,195 +203,205 @@ def _select_claims(
     return claims
 
 
-def _is_migrating(claim: Object, volume: Object | None, namespace: str) -> bool:
+def _is_migrating(claim: PersistentVolumeClaim, volume: PersistentVolume | None, namespace: str) -> bool:
     """Return whether a claim's volume is the source of a migration, or the claim is a temporary one of a migration."""
-    if claim["metadata"]["namespace"] == namespace and _dig(claim, "metadata", "labels", names.MIGRATION_KEY):
+    if claim.namespace == namespace and claim.metadata.labels.get(names.MIGRATION_KEY):
         return True
-    return bool(_dig(volume, "metadata", "annotations", names.MIGRATION_KEY))
+    return volume is not None and bool(volume.metadata.annotations.get(names.MIGRATION_KEY))
 
 
-def _drivers_of(pod: Object) -> list[str]:
-    arguments = (each for container in pod["spec"]["containers"] for each in container.get("args") or [])
+def _drivers_of(pod: Pod) -> list[str]:
+    arguments = (each for container in pod.spec.containers for each in container.args)
     return [each.partition("=")[2] for each in arguments if each.startswith(("--driver-name=", "--fs-driver-name="))]
 
 
-def _driver(name: str, pods: Sequence[Object] | None, namespace: str) -> kube.Driver:
+def _driver(name: str, pods: Sequence[Pod] | None, namespace: str) -> kube.Driver:
+    """Describe a CSI driver. `pods` is None if they could not be listed."""
     if pods is None:
         return kube.Driver(name=name)
-    ready = [pod for pod in pods if component_of(pod, namespace) and is_ready(pod) and name in _drivers_of(pod)]
+    ready = [pod for pod in pods if component_of(pod, namespace) and pod.is_ready and name in _drivers_of(pod)]
     return kube.Driver(
         name=name,
         ready_controllers=sum(component_of(pod, namespace) == "controller" for pod in ready),
-        nodes=[pod["spec"]["nodeName"] for pod in ready if component_of(pod, namespace) == "node"],
+        nodes=[pod.spec.node_name for pod in ready if component_of(pod, namespace) == "node"],
     )
 
 
-def _claim(item: Object, volume: Object | None) -> kube.Claim:
-    metadata = item["metadata"]
-    spec = item["spec"]
-    csi = _dig(volume, "spec", "csi") or {}
+def _claim(item: PersistentVolumeClaim, volume: PersistentVolume | None) -> kube.Claim:
+    csi = volume.spec.csi if volume and volume.spec.csi else CsiSource()
     # The handle of a shared volume is [CLUSTER]/FILESYSTEM[/DIRECTORY], and that of a block volume has no slash.
-    filesystem, _, directory = csi.get("volumeHandle", "").partition("/")[2].partition("/")
+    filesystem, _, directory = csi.volume_handle.partition("/")[2].partition("/")
     return kube.Claim(
-        namespace=metadata["namespace"],
-        name=metadata["name"],
-        phase=_dig(item, "status", "phase") or "Pending",
-        storage_class=spec.get("storageClassName") or "",
-        size=parse_bytes(_dig(item, "status", "capacity", "storage") or _dig(spec, "resources", "requests", "storage")),
-        access_modes=spec.get("accessModes") or [],
-        persistent_volume=volume["metadata"]["name"] if volume else "",
-        driver=csi.get("driver", ""),
-        path=f"{filesystem}/{directory}" if filesystem else _dig(csi, "volumeAttributes", "path") or "",
-        selected_node=_dig(metadata, "annotations", "volume.kubernetes.io/selected-node") or "",
-        created=_seconds(metadata.get("creationTimestamp")),
-        deleting="deletionTimestamp" in metadata,
-        volume_mode=spec.get("volumeMode") or "Filesystem",
-        attributes_class=spec.get("volumeAttributesClassName") or "",
+        namespace=item.namespace,
+        name=item.name,
+        phase=item.status.phase or "Pending",
+        storage_class=item.spec.storage_class_name or "",
+        size=parse_bytes(item.status.capacity.storage or item.spec.resources.requests.storage),
+        access_modes=list(item.spec.access_modes),
+        persistent_volume=volume.name if volume else "",
+        driver=csi.driver,
+        path=f"{filesystem}/{directory}" if filesystem else csi.volume_attributes.get("path", ""),
+        selected_node=item.metadata.annotations.get(SELECTED_NODE, ""),
+        created=_seconds(item.metadata.creation_timestamp),
+        deleting=item.is_deleting,
+        volume_mode=item.spec.volume_mode,
+        attributes_class=item.spec.volume_attributes_class_name,
     )
 
 
-def _storage_class(item: Object) -> kube.StorageClass:
+def _storage_class(item: StorageClass) -> kube.StorageClass:
     return kube.StorageClass(
-        name=item["metadata"]["name"],
-        provisioner=item["provisioner"],
-        waits_for_consumer=item.get("volumeBindingMode") == "WaitForFirstConsumer",
+        name=item.name,
+        provisioner=item.provisioner,
+        waits_for_consumer=item.waits_for_consumer,
         # A diagnosis needs no other parameters, and those of other drivers may contain passwords.
-        parameters={
-            key: value for key, value in (item.get("parameters") or {}).items() if key in ("filesystem", "pool")
-        },
+        parameters={key: value for key, value in item.parameters.items() if key in ("filesystem", "pool")},
     )
 
 
-def _attachment(item: Object) -> kube.Attachment:
+def _attachment(item: VolumeAttachment) -> kube.Attachment:
     return kube.Attachment(
-        persistent_volume=item["spec"]["source"].get("persistentVolumeName", ""),
-        node=item["spec"]["nodeName"],
-        attached=bool(_dig(item, "status", "attached")),
-        error=_dig(item, "status", "attachError", "message") or _dig(item, "status", "detachError", "message") or "",
+        persistent_volume=item.spec.source.persistent_volume_name,
+        node=item.spec.node_name,
+        attached=item.status.attached,
+        error=item.status.attach_error.message or item.status.detach_error.message,
     )
 
 
-def _pod(item: Object, namespace: str) -> kube.Pod:
+def _pod(item: Pod, namespace: str) -> kube.Pod:
     return kube.Pod(
-        namespace=item["metadata"]["namespace"],
-        name=item["metadata"]["name"],
-        node=item["spec"].get("nodeName", ""),
-        phase=_dig(item, "status", "phase") or "Pending",
-        ready=is_ready(item),
-        claims=claims_of(item),
+        namespace=item.namespace,
+        name=item.name,
+        node=item.spec.node_name,
+        phase=item.status.phase or "Pending",
+        ready=item.is_ready,
+        claims=item.claim_names,
         component=component_of(item, namespace),
         problem=find_problem(item),
-        restarts=sum(each["restartCount"] for each in _dig(item, "status", "containerStatuses") or []),
-        created=_seconds(item["metadata"].get("creationTimestamp")),
+        restarts=sum(each.restart_count for each in item.status.container_statuses),
+        created=_seconds(item.metadata.creation_timestamp),
     )
 
 
-def _node(item: Object) -> kube.Node:
+def _node(item: Node) -> kube.Node:
     return kube.Node(
-        name=item["metadata"]["name"],
-        ready=is_ready(item),
-        unschedulable=bool(_dig(item, "spec", "unschedulable")),
-        kernel=_dig(item, "status", "nodeInfo", "kernelVersion") or "",
+        name=item.name,
+        ready=item.is_ready,
+        unschedulable=item.spec.unschedulable,
+        kernel=item.status.node_info.kernel_version,
     )
 
 
-def _is_in_subjects_namespace(event: Object) -> bool:
+def _is_in_subjects_namespace(event: Event) -> bool:
     """Return False for an event that a tenant may have forged about an object in another namespace."""
-    return event["involvedObject"].get("namespace", "") in ("", event["metadata"].get("namespace"))
+    return event.involved_object.namespace in ("", event.namespace)
 
 
-def _event(item: Object) -> kube.Event:
-    subject = item["involvedObject"]
-    latest = _dig(item, "series", "lastObservedTime") or item.get("lastTimestamp") or item.get("eventTime")
+def _event(item: Event) -> kube.Event:
+    subject = item.involved_object
+    latest = item.series.last_observed_time or item.last_timestamp or item.event_time
     return kube.Event(
-        kind=subject.get("kind", ""),
-        namespace=subject.get("namespace", ""),
-        name=subject.get("name", ""),
-        reason=item.get("reason", "")[:_MAX_EVENT_LENGTH],
-        message=item.get("message", "")[:_MAX_EVENT_LENGTH],
-        warning=item.get("type") == "Warning",
-        time=_seconds(latest or item["metadata"].get("creationTimestamp")),
+        kind=subject.kind,
+        namespace=subject.namespace,
+        name=subject.name,
+        reason=item.reason[:_MAX_EVENT_LENGTH],
+        message=item.message[:_MAX_EVENT_LENGTH],
+        warning=item.type == "Warning",
+        time=_seconds(latest or item.metadata.creation_timestamp),
     )
 
 
-def _condition(owner: Object, condition: Object) -> kube.Condition:
-    fields = {key: condition.get(key, "") for key in ("type", "status", "reason", "message")}
-    return kube.Condition(
-        kind=owner["kind"],
-        namespace=owner["metadata"]["namespace"],
-        name=owner["metadata"]["name"],
-        since=_seconds(condition.get("lastTransitionTime")),
-        **fields,
-    )
+def _conditions(objects: Sequence[KubeObject], namespace: str) -> list[kube.Condition]:
+    """Return the conditions of Curve's resources in the cluster's namespace, and those of all schedules."""
+    owners: list[CustomResource] = []
+    for kind in (CurveCluster, CurveFilesystem, CurveReplication):
+        owners += [each for each in _of_kind(objects, kind) if each.namespace == namespace]
+    owners += _of_kind(objects, CurveSnapshotSchedule)
+    return [
+        kube.Condition(
+            kind=owner.resource.kind,
+            namespace=owner.namespace,
+            name=owner.name,
+            type=condition.type,
+            status=condition.status,
+            reason=condition.reason,
+            message=condition.message,
+            since=_seconds(condition.last_transition_time),
+        )
+        for owner in owners
+        for condition in owner.conditions
+    ]
 
 
-def _snapshot_class(item: Object) -> kube.SnapshotClass:
+def _snapshot_class(item: VolumeSnapshotClass) -> kube.SnapshotClass:
     return kube.SnapshotClass(
-        name=item["metadata"]["name"],
-        driver=item["driver"],
-        kind=kube.BACKUP if _dig(item, "parameters", "type") == "backup" else kube.SNAPSHOT,
-        companion=_dig(item, "metadata", "annotations", names.ANNOTATION_COMPANION) or "",
-        is_retained=item.get("deletionPolicy") == "Retain",
+        name=item.name,
+        driver=item.driver,
+        kind=kube.BACKUP if item.parameters.get("type") == "backup" else kube.SNAPSHOT,
+        companion=item.metadata.annotations.get(names.ANNOTATION_COMPANION, ""),
+        is_retained=item.deletion_policy == "Retain",
     )
 
 
 def _add_schedules(
-    claims: Sequence[kube.Claim], by_kind: Mapping[str, list[Object]], classes: Mapping[str, kube.SnapshotClass]
+    claims: Sequence[kube.Claim], objects: Sequence[KubeObject], classes: Mapping[str, kube.SnapshotClass]
 ) -> None:
-    labels = {
-        (each["metadata"]["namespace"], each["metadata"]["name"]): each["metadata"].get("labels") or {}
-        for each in by_kind["PersistentVolumeClaim"]
-    }
+    """Record in each claim the snapshot schedules that select it."""
+    labels = {(each.namespace, each.name): each.metadata.labels for each in _of_kind(objects, PersistentVolumeClaim)}
     labeled: dict[str, list[tuple[kube.Claim, Mapping[str, str]]]] = defaultdict(list)
     for claim in claims:
         labeled[claim.namespace].append((claim, labels[claim.namespace, claim.name]))
     candidates: dict[str, list[Candidate]] = defaultdict(list)
-    for each in by_kind[names.SCHEDULE_KIND]:
-        candidates[each["metadata"]["namespace"]].append(_schedule(each, classes))
+    for each in _of_kind(objects, CurveSnapshotSchedule):
+        candidates[each.namespace].append(_schedule(each, classes))
     for namespace, found in candidates.items():
         assign_schedules(labeled[namespace], found)
 
 
-def _schedule(item: Object, classes: Mapping[str, kube.SnapshotClass]) -> Candidate:
-    spec = item.get("spec") or {}
-    status = item.get("status") or {}
-    own = classes.get(spec.get("volumeSnapshotClassName", ""))
+def _schedule(item: CurveSnapshotSchedule, classes: Mapping[str, kube.SnapshotClass]) -> Candidate:
+    spec = msgspec.convert(item.spec, _ScheduleSpec)
+    status = msgspec.convert(item.status, _ScheduleStatus)
+    own = classes.get(spec.volume_snapshot_class_name)
     schedule = kube.Schedule(
-        name=item["metadata"]["name"],
+        name=item.name,
         kind=own.kind if own else "",
-        cron=spec.get("schedule", ""),
-        time_zone=spec.get("timeZone", "UTC"),
-        suspended=bool(spec.get("suspend")),
-        last_run=_seconds(status.get("lastScheduleTime")),
-        next_run=_seconds(status.get("nextScheduleTime")),
-        error=status.get("message", "")[:_MAX_EVENT_LENGTH] if status.get("phase") == "Failing" else "",
+        cron=spec.schedule,
+        time_zone=spec.time_zone,
+        suspended=spec.suspend,
+        last_run=_seconds(status.last_schedule_time),
+        next_run=_seconds(status.next_schedule_time),
+        error=status.message[:_MAX_EVENT_LENGTH] if status.phase == "Failing" else "",
     )
     drivers = [own.driver, classes.get(own.companion, own).driver] if own else None
-    return Candidate(schedule, spec.get("selector") or {}, drivers)
+    return Candidate(schedule, spec.selector or LabelSelector(), drivers)
 
 
-def _snapshot(item: Object, classes: Mapping[str, kube.SnapshotClass]) -> kube.VolumeSnapshot:
-    # The members of a group snapshot have no class, and neither has a snapshot that waits for the default one.
-    class_name = _dig(item, "spec", "volumeSnapshotClassName")
+def _snapshot(item: VolumeSnapshot, classes: Mapping[str, kube.SnapshotClass]) -> kube.VolumeSnapshot:
+    class_name = item.spec.volume_snapshot_class_name
+    if not class_name:
+        # The members of a group snapshot have no class, and neither has a snapshot that waits for the default one.
+        kind = kube.SNAPSHOT
+    elif class_name in classes:
+        kind = classes[class_name].kind
+    else:
+        kind = ""
     return kube.VolumeSnapshot(
-        namespace=item["metadata"]["namespace"],
-        name=item["metadata"]["name"],
-        claim=_dig(item, "spec", "source", "persistentVolumeClaimName") or "",
-        ready=bool(_dig(item, "status", "readyToUse")),
-        kind=classes[class_name].kind if class_name in classes else "" if class_name else kube.SNAPSHOT,
-        taken=_seconds(_dig(item, "status", "creationTime")),
-        size=parse_bytes(_dig(item, "status", "restoreSize")),
-        created=_seconds(item["metadata"].get("creationTimestamp")),
-        error=_dig(item, "status", "error", "message") or "",
-        uid=item["metadata"].get("uid", ""),
+        namespace=item.namespace,
+        name=item.name,
+        claim=item.spec.source.persistent_volume_claim_name,
+        ready=item.status.ready_to_use,
+        kind=kind,
+        taken=_seconds(item.status.creation_time),
+        size=parse_bytes(item.status.restore_size),
+        created=_seconds(item.metadata.creation_timestamp),
+        error=item.status.error.message if item.status.error else "",
+        uid=item.uid,
     )
 
 
-def _dig(value: Any, *keys: str) -> Any:
-    """Return a nested field, or None if it is absent."""
-    for key in keys:
-        value = (value or {}).get(key)
-    return value
+def _of_kind(objects: Iterable[KubeObject], kind: type[K]) -> list[K]:
+    """Return the objects of one kind."""
+    return [each for each in objects if isinstance(each, kind)]
 
 
 def _seconds(timestamp: str | None) -> float:
@@ -391,7 +413,7 @@ def _seconds(timestamp: str | None) -> float:
     return seconds if 0 <= seconds <= _MAX_SECONDS else 0.0
 
 
-def parse_bytes(quantity: str | None) -> int:
+def parse_bytes(quantity: str | int | None) -> int:
     """Convert a quantity in a Kubernetes object to a number. A missing one is 0."""
     # The library is slow to import, and most commands of the plugin do not need it.
     from kubernetes.utils.quantity import parse_quantity

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from curve_kube.objects.meta import LabelSelector
 from curve_storage.diagnosis.kube import Claim, Schedule
 
 
@@ -19,7 +20,7 @@ class Candidate(NamedTuple):
     """
 
     schedule: Schedule
-    selector: Mapping[str, Any]
+    selector: LabelSelector
     drivers: Collection[str] | None
 
 
@@ -48,11 +49,13 @@ def assign_schedules(claims: Sequence[tuple[Claim, Mapping[str, str]]], candidat
         selected = uncovered[schedule.kind]
         if drivers is not None:
             selected &= sum(by_driver[each] for each in set(drivers))
-        for key, value in (selector.get("matchLabels") or {}).items():
+        for key, value in selector.match_labels.items():
             selected &= having(key, value)
-        for each in selector.get("matchExpressions") or []:
-            matching = sum(having(each["key"], value) for value in set(each.get("values") or [None]))
-            selected &= matching if each["operator"] in ("In", "Exists") else ~matching
+        for each in selector.match_expressions:
+            # Exists and DoesNotExist have no values. None stands for any value.
+            values: Collection[str | None] = set(each.values) or {None}
+            matching = sum(having(each.key, value) for value in values)
+            selected &= matching if each.operator in ("In", "Exists") else ~matching
         uncovered[schedule.kind] &= ~selected
         for position in _list_positions(selected):
             claims[position][0].schedules.append(schedule)

@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 from curve_csi.block.trash import record_persistent_volume
+from curve_kube.objects.custom import CurveCluster
 from curve_kubectl import trash
 from curve_kubectl.migrate import manifests
 from curve_kubectl.migrate.state import Migration, Request, find_migration
@@ -20,6 +21,7 @@ from curve_operator.etcd import member_list
 from curve_operator.etcd.member_list import FormerMember, Member, MemberList
 from curve_operator.model import daemon_config
 from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.pki import keyring
 from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import claims
@@ -63,7 +65,13 @@ class KubernetesRecords(Sample):
 
     def check(self, directory: Path) -> None:
         records = json.loads((directory / "records.json").read_text())
-        observed = ObservedCluster({}, {("ConfigMap", "curve-etcd"): {"data": records["etcd"]}})
+        config_map = {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "curve-etcd"},
+            "data": records["etcd"],
+        }
+        observed = ObservedCluster(CurveCluster(), OwnedObjects([config_map]))
         assert member_list.load_stored(_SETTINGS, observed) == _MEMBERS
         document, history = records["keyring"]
         assert keyring.parse(document.encode(), history, _THIRD) == _KEYRING

@@ -13,6 +13,8 @@ from typing import Any
 
 import yaml
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from testkit.installation.helm_values import merged
 from tests.support.chart_objects import CHART, PARTS
@@ -54,7 +56,11 @@ def edited() -> list[Any]:
     specs = [edit.applied() for edit in EDITS]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
     sound = [
-        spec for spec in specs if not parse_cluster({"metadata": metadata, "spec": spec}, default_image="i").problems
+        spec
+        for spec in specs
+        if not parse_cluster(
+            from_manifest(CurveCluster, {"metadata": metadata, "spec": spec}), default_image="i"
+        ).problems
     ]
     return [
         of_part("cluster", {"spec": spec, "storageClasses": [], "filesystem": {"enabled": False}}) for spec in sound

@@ -18,12 +18,15 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
-from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of, ready_since
 from curve_storage.errors import NotFound
 from testkit.testcluster.kubernetes import control_plane, pki
 from tests.support.etcd_cluster import EtcdCluster
+from tests.support.kube_objects import list_manifests
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
@@ -140,9 +143,13 @@ async def kubelets(kube: KubeClient) -> AsyncIterator[None]:
 
     async def mark_pods_ready() -> None:
         while True:
-            for pod in await kube.list("v1", "Pod", "", f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"):
+            for pod in await list_manifests(kube, Pod, "", f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"):
                 image = pod["spec"]["containers"][0]["image"]
-                if ready_since(pod) is None and "bad" not in image and component_of(pod) != "mds":
+                if (
+                    ready_since(from_manifest(Pod, pod)) is None
+                    and "bad" not in image
+                    and component_of(from_manifest(Pod, pod)) != "mds"
+                ):
                     await start(pod["metadata"])
             await asyncio.sleep(0.1)
 
@@ -152,7 +159,7 @@ async def kubelets(kube: KubeClient) -> AsyncIterator[None]:
         status = {"status": {"phase": "Running", "conditions": [ready]}}
         # The pod may have been deleted in the meantime.
         with suppress(NotFound):
-            await kube.patch("v1", "Pod", metadata["name"], metadata["namespace"], status, subresource="status")
+            await kube.patch(Pod, metadata["name"], metadata["namespace"], status, subresource="status")
 
     task = asyncio.create_task(mark_pods_ready())
     try:

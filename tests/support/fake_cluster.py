@@ -18,9 +18,14 @@ from typing import Any
 
 import yaml
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import ConfigMap, Secret
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.components import snapshotclone
-from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.model.feature_level import LEVEL
@@ -30,6 +35,7 @@ from curve_storage.rpc.server import create_server, listen
 from curve_storage.startup.config import TlsFiles
 from tests.support.builds import CURRENT_BUILD, Build
 from tests.support.control_plane import ControlPlane
+from tests.support.kube_objects import list_manifests
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
@@ -138,10 +144,12 @@ class FakeCluster:
 
     async def apply(self, spec: Mapping[str, Any]) -> None:
         metadata = {"name": "curve", "namespace": self.namespace}
-        await self.kube.apply({"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec}, "test")
+        await self.kube.apply(
+            CurveCluster, {"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec}, "test"
+        )
 
     async def resource(self) -> dict[str, Any]:
-        found = await self.kube.get(names.API, names.KIND, "curve", self.namespace)
+        found = await self.kube.get_manifest(CurveCluster, "curve", self.namespace)
         assert found is not None
         return found
 
@@ -165,7 +173,7 @@ class FakeCluster:
 
     async def forget_gone(self) -> None:
         """Forget deleted pods, so that scaling up again is not recorded as a restart of a pod with the same name."""
-        there = {_identity(pod) for pod in await self.kube.list("v1", "Pod", self.namespace)}
+        there = {_identity(pod) for pod in await list_manifests(self.kube, Pod, self.namespace)}
         self._ran = {each: domain for each, domain in self._ran.items() if each in there}
 
     async def kubelets(self) -> None:
@@ -173,9 +181,13 @@ class FakeCluster:
         seen: set[str] = set()
         while True:
             await asyncio.sleep(0.05)
-            pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Pending")
+            pods = await list_manifests(self.kube, Pod, self.namespace, fields="status.phase=Pending")
             self.away = {_domain(pod) for pod in pods if _identity(pod) in self._ran}
-            due = [pod for pod in pods if pod["metadata"]["uid"] in seen and self.may_start(component_of(pod))]
+            due = [
+                pod
+                for pod in pods
+                if pod["metadata"]["uid"] in seen and self.may_start(component_of(from_manifest(Pod, pod)))
+            ]
             if any(_identity(pod) in self._ran for pod in due):
                 if (missing := await self._missing()) is None:
                     continue
@@ -191,9 +203,9 @@ class FakeCluster:
 
         Return None while a StatefulSet change is still unprocessed, because it may take down more pods.
         """
-        before = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
-        pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Running")
-        after = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
+        before = await list_manifests(self.kube, StatefulSet, self.namespace)
+        pods = await list_manifests(self.kube, Pod, self.namespace, fields="status.phase=Running")
+        after = await list_manifests(self.kube, StatefulSet, self.namespace)
         acted = {each["metadata"]["uid"]: each["status"].get("observedGeneration") for each in before}
         if any(acted.get(each["metadata"]["uid"]) != each["metadata"]["generation"] for each in after):
             return None
@@ -206,12 +218,12 @@ class FakeCluster:
 
     async def _start(self, pod: Mapping[str, Any]) -> None:
         metadata = pod["metadata"]
-        role = component_of(pod)
+        role = component_of(from_manifest(Pod, pod))
         self._started += 1
         # Nothing listens on this address.
         address = f"127.99.{self._started >> 8}.{self._started & 255}"
         if role in ("chunkserver", "metaserver"):
-            files = await self.kube.get("v1", "ConfigMap", metadata["labels"][names.LABEL_DAEMON], self.namespace)
+            files = await self.kube.get_manifest(ConfigMap, metadata["labels"][names.LABEL_DAEMON], self.namespace)
             if files is None:
                 return
             config = yaml.load(files["data"][f"{role}.yaml"], Loader=yaml.CSafeLoader)
@@ -223,14 +235,14 @@ class FakeCluster:
             "metadata": {"uid": metadata["uid"]},
             "status": {"phase": "Running", "podIP": address, "conditions": ready},
         }
-        await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
+        await self.kube.patch(Pod, metadata["name"], self.namespace, body, subresource="status")
         # These daemons serve no I/O, so their restarts are not recorded.
         if role not in (names.FS_WORKER, snapshotclone.NAME):
             self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:
         """Serve the fake MDS with the certificate that the operator issues, until cancelled."""
-        while not (secret := await self.kube.get("v1", "Secret", "curve-mds-tls", self.namespace)):
+        while not (secret := await self.kube.get_manifest(Secret, "curve-mds-tls", self.namespace)):
             await asyncio.sleep(0.1)
         for name, text in secret["data"].items():
             (self.directory / name).write_bytes(base64.b64decode(text))
@@ -285,7 +297,7 @@ def _identity(pod: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def _domain(pod: Mapping[str, Any]) -> tuple[str, str]:
-    role = component_of(pod)
+    role = component_of(from_manifest(Pod, pod))
     if role in ("etcd", "mds"):
         return role, pod["metadata"]["name"]
     required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]

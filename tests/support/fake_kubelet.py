@@ -21,12 +21,15 @@ from typing import Any
 
 import aiohttp
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
-from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of, ready_since
 from curve_storage.errors import NotFound
 from curve_storage.playground.layout import DAEMON_MODULES
 from tests.support.etcd_cluster import find_etcd
+from tests.support.kube_objects import KINDS_BY_NAME, list_manifests
 
 WORKER_PROGRAM = """
 import asyncio, pathlib, socket, sys, uvloop
@@ -64,18 +67,18 @@ class FakeKubelet:
     async def sync(self) -> None:
         """Start and stop processes to match the pods, and update the pods' readiness."""
         selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
-        pods = {pod["metadata"]["uid"]: pod for pod in await self._kube.list("v1", "Pod", self._namespace, selector)}
+        pods = {pod["metadata"]["uid"]: pod for pod in await list_manifests(self._kube, Pod, self._namespace, selector)}
         for uid in self._processes.keys() - pods.keys():
             self._end(uid)
-        self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(pod)]
+        self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(from_manifest(Pod, pod))]
         for uid, pod in pods.items():
             name = pod["metadata"]["name"]
-            if component_of(pod) == names.OBJECT_SERVER:
+            if component_of(from_manifest(Pod, pod)) == names.OBJECT_SERVER:
                 service = names.store_name(pod["metadata"]["labels"][names.LABEL_INSTANCE])
                 (self.directory / f"{service}.{self._namespace}.svc").write_text(self.service_address(service))
             # The pod may have been deleted, or its Secrets and ConfigMaps may not exist yet.
             with suppress(NotFound):
-                if component_of(pod) == "etcd":
+                if component_of(from_manifest(Pod, pod)) == "etcd":
                     await self._member(pod)
                     continue
                 if name.removesuffix("-0") in self.dead:
@@ -85,10 +88,10 @@ class FakeKubelet:
                     continue
                 if uid not in self._processes:
                     self._processes[uid] = await self._start(pod)
-                elif component_of(pod) in ("mds", "snapshotclone"):
+                elif component_of(from_manifest(Pod, pod)) in ("mds", "snapshotclone"):
                     await self._project(pod)
                 assert self._processes[uid].poll() is None, (self.directory / f"{name}.log").read_text()[-3000:]
-                if ready_since(pod) is None and await self._ready(pod):
+                if ready_since(from_manifest(Pod, pod)) is None and await self._ready(pod):
                     await self._update_status(pod, ready=True)
                     self._serving.append(name)
 
@@ -112,7 +115,7 @@ class FakeKubelet:
             self._end(uid)
             log = (self.directory / f"{name}.log").read_text()[-2048:]
             await self._update_status(pod, ready=False, state={"terminated": {"exitCode": 1, "message": log}})
-        elif not dead and (ready := await self._ready(pod)) != bool(ready_since(pod)):
+        elif not dead and (ready := await self._ready(pod)) != bool(ready_since(from_manifest(Pod, pod))):
             await self._update_status(pod, ready=ready)
 
     async def _update_status(self, pod: Mapping[str, Any], *, ready: bool, state: Any = None) -> None:
@@ -122,7 +125,7 @@ class FakeKubelet:
         status = {"phase": "Running", "podIP": self.address(name), "conditions": [condition]}
         if state is not None:
             status["containerStatuses"] = [{"name": pod["spec"]["containers"][0]["name"], "state": state}]
-        await self._kube.patch("v1", "Pod", name, self._namespace, {"status": status}, subresource="status")
+        await self._kube.patch(Pod, name, self._namespace, {"status": status}, subresource="status")
 
     def close(self) -> None:
         for uid in list(self._processes):
@@ -144,7 +147,7 @@ class FakeKubelet:
         return text.replace("/etc/curve", str(self.directory / name)).replace("0.0.0.0", self.address(name))
 
     async def _data(self, kind: str, name: str) -> dict[str, str]:
-        found = await self._kube.get("v1", kind, name, self._namespace)
+        found = await self._kube.get_manifest(KINDS_BY_NAME[kind], name, self._namespace)
         if found is None:
             raise NotFound("not there yet", where=name)
         return {
@@ -173,7 +176,7 @@ class FakeKubelet:
         own = {"CURVE_ADVERTISE": f"{self.address(name)}:{container['ports'][0]['containerPort']}", "CURVE_NAME": name}
         environment = {each["name"]: own[each["name"]] for each in container.get("env", ()) if each["name"] in own}
         program, *arguments = container["command"]
-        if component_of(pod) == names.FS_WORKER:
+        if component_of(from_manifest(Pod, pod)) == names.FS_WORKER:
             return await self._run(
                 pod, [sys.executable, "-c", WORKER_PROGRAM, str(self.directory)], arguments, environment
             )

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
-from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, ReportedState
+from curve_operator.controllers.filesystem.observe import group_by_store
+from curve_operator.controllers.filesystem.observed import (
+    FilesystemRecord,
+    ObservedFilesystem,
+    ReportedState,
+    StoreObjects,
+)
 from curve_operator.controllers.filesystem.plan import make_plan
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.controllers.filesystem.status import build_status
@@ -45,23 +53,21 @@ class FilesystemHarness:
     def step(self) -> FilesystemPlan:
         """Run one reconcile, apply its actions to the simulated objects, and return the plan."""
         self.resource["spec"] = merge(self.given, self.resource["spec"])
-        cluster = self.cluster and parse_cluster(self.cluster, default_image="curve:1")
-        first = dict(self.objects)
-        added = dict[int, list[Any]]()
-        for key, item in self.objects.items():
-            if number := names.parse_added_store(item["metadata"].get("labels", {}).get(names.LABEL_INSTANCE, ""))[1]:
-                added.setdefault(number, []).append(first.pop(key))
+        resource = from_manifest(CurveFilesystem, self.resource)
+        cluster = from_manifest(CurveCluster, self.cluster) if self.cluster else None
+        added = group_by_store(resource.name, self.objects.values(), [])
         seen = ObservedFilesystem(
-            self.resource,
-            self.cluster,
+            resource,
             cluster,
+            parse_cluster(cluster, default_image="curve:1") if cluster else None,
             self.answers,
-            first,
+            added.pop(0, StoreObjects()).objects,
+            [from_manifest(Pod, pod) for pod in self.pods],
             persistent_volumes=self.volumes,
+            nodes=self.nodes,
             added_objects=added,
         )
-        seen = replace(seen, pods=self.pods, nodes=self.nodes)
-        wanted = parse_filesystem(self.resource)
+        wanted = parse_filesystem(resource)
         plan = make_plan(wanted, seen, self.now)
         self.status = build_status(wanted, seen, plan, self.now)
         self.resource["status"] = self.status.model_dump(by_alias=True)

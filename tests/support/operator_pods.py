@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import curve_operator
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.controllers.cluster import deletion
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
@@ -17,6 +19,7 @@ from curve_operator.controllers.filesystem.observed import ObservedFilesystem, R
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.model.actions import Apply
 from curve_operator.model.observed import MdsView, ObservedCluster
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.model.feature_level import LEVEL
@@ -31,7 +34,7 @@ TEMPLATES = {"dashboard", "elected", "etcd", "fs-worker", "objectserver", "repli
 def _cluster(spec: Manifest, namespace: str) -> tuple[Manifest, ClusterSettings]:
     metadata = {"name": "curve", "namespace": namespace, "uid": "u", "finalizers": [names.FINALIZER]}
     resource = {"metadata": metadata, "spec": spec}
-    settings = parse_cluster(resource, default_image="curve:test")
+    settings = parse_cluster(from_manifest(CurveCluster, resource), default_image="curve:test")
     assert not settings.problems
     return resource, settings
 
@@ -45,7 +48,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
     resource, settings = _cluster(spec, namespace)
     made: list[Manifest] = []
     for _ in range(rounds):
-        observed = ObservedCluster(resource, _by_name(made), nodes=NODES, mds_view=MDS)
+        observed = ObservedCluster(from_manifest(CurveCluster, resource), OwnedObjects(made), nodes=NODES, mds_view=MDS)
         plan, _ = make_plan(settings, observed, datetime.now(UTC))
         made += [{**each.manifest, "status": {"readyReplicas": 1}} for each in plan.actions if isinstance(each, Apply)]
     return list(_by_name(made).values())
@@ -61,12 +64,18 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     filesystem = {"metadata": {**resource["metadata"], "name": "shared"}, "spec": {}}
     plan = FilesystemPlan()
     answers = ReportedState(volume=StoreVolume(1, "", 1 << 40, "shared"))
-    seen = ObservedFilesystem(filesystem, resource, settings, answers)
-    objectserver.plan_object_servers(parse_filesystem(filesystem), settings, seen, datetime.now(UTC), plan)
+    seen = ObservedFilesystem(
+        from_manifest(CurveFilesystem, filesystem), from_manifest(CurveCluster, resource), settings, answers
+    )
+    objectserver.plan_object_servers(
+        parse_filesystem(from_manifest(CurveFilesystem, filesystem)), settings, seen, datetime.now(UTC), plan
+    )
     found = [
         *made,
         *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
-        *deletion.wipe_jobs(settings, ObservedCluster(resource, _by_name(made), nodes=NODES)),
+        *deletion.wipe_jobs(
+            settings, ObservedCluster(from_manifest(CurveCluster, resource), OwnedObjects(made), nodes=NODES)
+        ),
     ]
     return [item for item in found if "template" in item.get("spec", {})]
 

@@ -6,9 +6,19 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, Manifest, Record, Resource
+from curve_kube.objects.meta import (
+    FOREIGN_ANNOTATIONS,
+    Condition,
+    KubeObject,
+    LabelSelector,
+    Manifest,
+    ObjectMeta,
+    Record,
+    Resource,
+)
 
 API: Final = "operator.curve.io/v1"
+LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 
 
 class CustomResourceDefinition(KubeObject, frozen=True):
@@ -30,16 +40,29 @@ class CustomResource(KubeObject, frozen=True):
         return msgspec.convert(self.status.get("conditions") or (), tuple[Condition, ...])
 
 
+class AppliedMeta(ObjectMeta, frozen=True):
+    """Metadata that also keeps the manifest that kubectl last applied, in which the operator finds misspelt fields."""
+
+    foreign_annotations: ClassVar[frozenset[str]] = FOREIGN_ANNOTATIONS | {LAST_APPLIED}
+
+
 class CurveCluster(CustomResource, frozen=True):
     """A storage cluster."""
 
     resource: ClassVar[Resource] = Resource(API, "CurveCluster", "curveclusters")
+    metadata: AppliedMeta = msgspec.field(default_factory=AppliedMeta)
 
 
 class CurveFilesystem(CustomResource, frozen=True):
     """A shared file system."""
 
     resource: ClassVar[Resource] = Resource(API, "CurveFilesystem", "curvefilesystems")
+    metadata: AppliedMeta = msgspec.field(default_factory=AppliedMeta)
+
+    @property
+    def cluster_name(self) -> str:
+        """The name of the CurveCluster that holds the file system. It is in the same namespace."""
+        return str(self.spec.get("clusterName", ""))
 
 
 class CurveSnapshotSchedule(CustomResource, frozen=True):

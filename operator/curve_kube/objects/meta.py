@@ -16,8 +16,9 @@ SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
 BIND_COMPLETED: Final = "pv.kubernetes.io/bind-completed"
 BOUND_BY_CONTROLLER: Final = "pv.kubernetes.io/bound-by-controller"
 PROVISIONED_BY: Final = "pv.kubernetes.io/provisioned-by"
+HELM_RELEASE: Final = "meta.helm.sh/release-name"
 ADOPTION_ANNOTATIONS: Final = (
-    "meta.helm.sh/release-name",
+    HELM_RELEASE,
     "meta.helm.sh/release-namespace",
     "cnpg.io/nodeSerial",
     "cnpg.io/pvcStatus",
@@ -73,6 +74,7 @@ class ObjectMeta(Record, frozen=True):
     `annotations` has only Curve's own and the FOREIGN_ANNOTATIONS, because a tenant can store 256 KiB in the others.
     """
 
+    foreign_annotations: ClassVar[frozenset[str]] = FOREIGN_ANNOTATIONS
     name: str = ""
     namespace: str = ""
     uid: str = ""
@@ -87,7 +89,9 @@ class ObjectMeta(Record, frozen=True):
     managed_fields: tuple[ManagedFields, ...] = ()
 
     def __post_init__(self) -> None:
-        kept = {key: value for key, value in self.annotations.items() if _is_read_by_curve(key)}
+        kept = {
+            key: value for key, value in self.annotations.items() if _is_own(key) or key in self.foreign_annotations
+        }
         msgspec.structs.force_setattr(self, "annotations", kept)
 
     @property
@@ -96,9 +100,9 @@ class ObjectMeta(Record, frozen=True):
         return next((owner for owner in self.owner_references if owner.controller), None)
 
 
-def _is_read_by_curve(annotation: str) -> bool:
+def _is_own(annotation: str) -> bool:
     domain = annotation.partition("/")[0]
-    return domain == "curve.io" or domain.endswith(".curve.io") or annotation in FOREIGN_ANNOTATIONS
+    return domain == "curve.io" or domain.endswith(".curve.io")
 
 
 class KubeObject(Record, frozen=True):

@@ -71,6 +71,7 @@ class Container(Record, frozen=True):
 
     name: str = ""
     image: str = ""
+    command: tuple[str, ...] = ()
     args: tuple[str, ...] = ()
     ports: tuple[ContainerPort, ...] = ()
     volume_mounts: tuple[VolumeUse, ...] = ()

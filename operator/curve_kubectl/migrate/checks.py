@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_kubectl.migrate.manifests import capacity_of, requested_size
 from curve_kubectl.migrate.state import (
     SOURCE_CLAIM,
@@ -17,7 +19,7 @@ from curve_kubectl.migrate.state import (
     lacks_node,
     name_of,
 )
-from curve_operator import inventory, names
+from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_storage.errors import FailedPrecondition, InUse, InvalidArgument, NotFound, ResourceExhausted
 
@@ -30,7 +32,7 @@ def find_users(request: Request, observed: Observed) -> list[str]:
     return [
         name_of(pod)
         for pod in observed.pods
-        if pod["spec"].get("nodeName") and request.name in inventory.claims_of(pod)
+        if pod["spec"].get("nodeName") and request.name in from_manifest(Pod, pod).claim_names
     ]
 
 

@@ -12,6 +12,7 @@ import grpc
 from aetcd import rpc
 from grpc import aio
 
+from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import ChangeEtcd
@@ -48,7 +49,7 @@ class _Reply(NamedTuple):
 
 async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, members: list[str]) -> EtcdView:
     """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field."""
-    hosts = {name: (pod.get("status") or {}).get("podIP") for name in members for pod in observed.pods_of(name)}
+    hosts = {name: pod.status.pod_ip for name in members for pod in observed.pods_of(name)}
     port = settings.etcd.client_port
     addresses_by_member = {name: join_address(host, port) for name, host in hosts.items() if host}
     if not addresses_by_member or (settings.tls and not _secret(settings, observed)):
@@ -159,8 +160,8 @@ async def _send_change(settings: ClusterSettings, observed: ObservedCluster, act
     return True
 
 
-def _secret(settings: ClusterSettings, observed: ObservedCluster) -> Mapping[str, Any] | None:
-    return observed.get("Secret", settings.tls_secret(names.ETCD_CLIENT))
+def _secret(settings: ClusterSettings, observed: ObservedCluster) -> Secret | None:
+    return observed.get(Secret, settings.tls_secret(names.ETCD_CLIENT))
 
 
 def _channel(settings: ClusterSettings, observed: ObservedCluster, address: str) -> aio.Channel:

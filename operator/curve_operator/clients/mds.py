@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.kube.secrets import data
 from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
@@ -51,12 +52,12 @@ class MdsConnection:
             self._cluster = None
         self._directory.cleanup()
 
-    async def client(self, settings: ClusterSettings, secret: object) -> MdsClient:
+    async def client(self, settings: ClusterSettings, secret: Secret | None) -> MdsClient:
         return (await self.cluster(settings, secret)).mds
 
-    async def cluster(self, settings: ClusterSettings, secret: object) -> Cluster:
+    async def cluster(self, settings: ClusterSettings, secret: Secret | None) -> Cluster:
         """Return the connection, reconnecting if the addresses or certificates have changed."""
-        files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}  # type: ignore[arg-type]
+        files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}
         key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
         if self._cluster is not None and key == self._key:
             return self._cluster

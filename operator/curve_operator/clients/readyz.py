@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import aiohttp
 
+from curve_kube.objects.pods import Pod
 from curve_operator.model.observed import ready_since
 from curve_storage.system.network import join_address
 
@@ -19,17 +19,16 @@ MAX_REASON_LENGTH = 400
 """The maximum number of characters that are kept of a pod's explanation of why it is not ready."""
 
 
-def unready_pods(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+def unready_pods(pods: Sequence[Pod]) -> list[tuple[str, str]]:
     """Return the name and IP address of each pod that is running but not ready."""
     found = []
     for pod in pods:
-        status = pod.get("status") or {}
-        if status.get("phase") == "Running" and status.get("podIP") and ready_since(pod) is None:
-            found.append((pod["metadata"]["name"], str(status["podIP"])))
+        if pod.status.phase == "Running" and pod.status.pod_ip and ready_since(pod) is None:
+            found.append((pod.name, pod.status.pod_ip))
     return found
 
 
-async def fetch_readiness_errors(pods: Sequence[Mapping[str, Any]], port: int) -> dict[str, str]:
+async def fetch_readiness_errors(pods: Sequence[Pod], port: int) -> dict[str, str]:
     """Return the reason that each unready pod gives, by pod name. Pods that fail to give one are omitted."""
     targets = unready_pods(pods)[:MAX_PODS]
     if not targets:

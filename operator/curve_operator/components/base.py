@@ -8,6 +8,8 @@ from datetime import datetime
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.etcd.member_list import MemberList
 from curve_operator.etcd.member_sync import EtcdContext, sync_members
@@ -23,7 +25,6 @@ from curve_operator.model.observed import (
 )
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.planning.manifests import Manifest
 from curve_storage.wire.tls import SERVER_NAME
 
 CLUSTER_DOMAIN = "cluster.local"
@@ -69,8 +70,8 @@ class PlanContext:
         """The client URLs of etcd. Learners are excluded because they reject almost all requests."""
         return self.settings.etcd_endpoints(each.name for each in self.membership.voters)
 
-    def workload(self, name: str) -> Mapping[str, object] | None:
-        return self.observed.get("StatefulSet", name)
+    def workload(self, name: str) -> StatefulSet | None:
+        return self.observed.get(StatefulSet, name)
 
     def count_ready(self, workloads: Sequence[str]) -> int:
         """Return the total number of ready pods in these StatefulSets."""
@@ -161,12 +162,12 @@ def report_readiness(
     reasons = []
     for pod in observed.pods:
         if component_of(pod) == component:
-            why = pod_failure(pod) or observed.readiness_errors.get(pod["metadata"]["name"], "")
-            node = observed.nodes_by_name.get((pod.get("spec") or {}).get("nodeName", ""))
+            why = pod_failure(pod) or observed.readiness_errors.get(pod.name, "")
+            node = observed.nodes_by_name.get(pod.spec.node_name)
             if not why and node is not None and not node.ready and not ready_since(pod):
                 why = f"node {node.name} is not ready"
             if why:
-                reasons.append(f"{pod['metadata']['name']}: {why}")
+                reasons.append(f"{pod.name}: {why}")
     text = f"{ready}/{desired} {what} ready" + (f" ({'; '.join(reasons[:MAX_REASONS_SHOWN])})" if reasons else "")
     text += f": {hint}" if hint else ""
     plan.wait_for(text)
@@ -181,7 +182,7 @@ def _count_wrongly_unready(observed: ObservedCluster, component: str) -> int:
     """
     answering = {node.name for node in observed.nodes if node.ready}
     return sum(
-        containers_ready(pod) and not ready_since(pod) and (pod.get("spec") or {}).get("nodeName") in answering
+        containers_ready(pod) and not ready_since(pod) and pod.spec.node_name in answering
         for pod in observed.pods
         if component_of(pod) == component
     )

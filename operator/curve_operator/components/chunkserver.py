@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from curve_kube.objects.meta import Manifest
 from curve_operator.api.cluster_spec import Device, Directory, Pool, Storage
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress
@@ -15,7 +16,6 @@ from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.units import MiB, parse_size

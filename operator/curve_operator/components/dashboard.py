@@ -6,13 +6,15 @@ ServiceAccount and permissions come from the chart, so that the operator needs n
 
 from __future__ import annotations
 
+from curve_kube.objects.core import Secret, Service
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of, pod_failure, ready_replicas
 from curve_operator.model.settings import ClusterSettings, DashboardSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects
 
 REQUESTS = {"requests": {"cpu": "20m", "memory": "128Mi"}}
@@ -30,20 +32,19 @@ def plan_dashboard(settings: ClusterSettings, observed: ObservedCluster, plan: P
     if settings.dashboard is None:
         name = names.dashboard_name(settings.name)
         secret = settings.tls_secret(names.DASHBOARD)
-        for api, kind, each in (("apps/v1", "Deployment", name), ("v1", "Service", name), ("v1", "Secret", secret)):
+        for kind, each in ((Deployment, name), (Service, name), (Secret, secret)):
             if observed.get(kind, each) is not None:
-                plan.add(Delete(api, kind, each, "the dashboard is disabled"))
+                plan.add(Delete(kind, each, "the dashboard is disabled"))
     else:
-        plan_objects(plan, [_service(settings), _workload(settings, settings.dashboard)], observed.get)
+        plan_objects(plan, [_service(settings), _workload(settings, settings.dashboard)], observed.objects)
 
 
 def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
     """Return a status note that says why the dashboard is not ready, or none."""
-    live = observed.get("Deployment", names.dashboard_name(settings.name))
+    live = observed.get(Deployment, names.dashboard_name(settings.name))
     if live is None or ready_replicas(live):
         return []
-    conditions = (live.get("status") or {}).get("conditions") or ()
-    causes = [each.get("message") for each in conditions if each["type"] == "ReplicaFailure"]
+    causes = [each.message for each in live.status.conditions if each.type == "ReplicaFailure"]
     causes += [pod_failure(pod) for pod in observed.pods if component_of(pod) == names.DASHBOARD]
     return [f"the dashboard is not ready: {next(filter(None, causes), 'its pod is starting')}"]
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
 
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
@@ -86,7 +87,9 @@ def plan_budget(context: PlanContext, plan: Plan) -> None:
     observed = context.observed
     components = pinned_components(settings)
     plan_objects(
-        plan, [manifests.disruption_budget(settings, components[0], *compute_budget(context), components)], observed.get
+        plan,
+        [manifests.disruption_budget(settings, components[0], *compute_budget(context), components)],
+        observed.objects,
     )
 
 
@@ -183,14 +186,14 @@ def _current_node(context: PlanContext, daemon: str) -> str:
     """
     observed = context.observed
     for pod in observed.pods_of(daemon):
-        if node := (pod.get("spec") or {}).get("nodeName"):
-            return str(node)
+        if node := pod.spec.node_name:
+            return node
     pinned = {
-        name: place[0]
-        for (kind, name), item in observed.objects.items()
-        if kind == "StatefulSet" and not is_local(item) and (place := host_path(item))
+        item.name: place[0]
+        for item in observed.objects.of_kind(StatefulSet)
+        if not is_local(item) and (place := host_path(item))
     }
-    in_use = {*pinned.values(), *((pod.get("spec") or {}).get("nodeName") for pod in observed.pods)}
+    in_use = {*pinned.values(), *(pod.spec.node_name for pod in observed.pods)}
     started = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
     cordoned = [node.name for node in observed.nodes if node.unschedulable and node.name in in_use]
     return min(cordoned, key=lambda node: (node not in started, node), default="")
@@ -207,7 +210,7 @@ def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bo
     meta = component == "metaserver"
     if observed.mds.known:
         return observed.mds.is_otherwise_healthy(pool)
-    if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):
+    if not (observed.status.meta_pool_created if meta else observed.status.pool_created):
         return True
     up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod) and not is_local(pod))
     return all(context.now - (ready_since(pod) or context.now) >= CATCH_UP_TIME for pod in up)

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from curve_kube.objects.core import Secret
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import SOME_MISSING, CertificateRequest, PlanContext, Progress, report_readiness
 from curve_operator.etcd import data_adoption
 from curve_operator.etcd import member_list as rosters
 from curve_operator.etcd.member_list import Member, MemberList
+from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Apply, ConditionUpdate, Plan
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG, TLS
 from curve_operator.model.etcd_status import NOSPACE
@@ -21,7 +23,6 @@ from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, EtcdSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_operator.planning.zone_spread import MOVING
 
@@ -137,7 +138,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         change = None
     elif change is not None and change.step == "defragment":
         membership = replace(membership, defragmented=context.now)
-    plan_objects(plan, [_config_map(settings, membership)], observed.get)
+    plan_objects(plan, [_config_map(settings, membership)], observed.objects)
     token = observed.etcd_token()
     trust = _trust(context)
     placed = [each for each in membership.members if each.node or not context.etcd.uses_host_paths]
@@ -150,7 +151,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
-    secrets = [observed.get("Secret", settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
+    secrets = [observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
     certified = not settings.tls or None not in secrets
     if not certified:
         gate = "their certificates must be issued first"
@@ -158,7 +159,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan,
         "etcd member(s)",
         [workload(settings, each.name, each.node, token, trust) for each in placed],
-        context.workload,
+        observed.objects,
         gate=gate,
         pods=observed.pods_of,
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
@@ -233,8 +234,8 @@ def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
 
 
 def _trust(context: PlanContext) -> str:
-    secret = context.observed.get("Secret", context.settings.tls_secret(NAME)) or {}
-    return trust_hash(base64.b64decode((secret.get("data") or {}).get("ca.crt") or ""))
+    secret = context.observed.get(Secret, context.settings.tls_secret(NAME))
+    return trust_hash(data(secret, "ca.crt"))
 
 
 def trust_hash(bundle: bytes) -> str:

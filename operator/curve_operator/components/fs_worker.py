@@ -6,16 +6,18 @@ workers do no harm, so a replacement may start before the old pod is known to ha
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
+from curve_kube.objects.core import ConfigMap
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of, is_rolled_out, pod_failure, ready_replicas
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 
 FILE = "fs-worker.yaml"
@@ -31,32 +33,31 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
     desired = settings.metaserver
     name = names.worker_name(settings.name)
     if desired is None and not observed.existing("metaserver"):
-        for api, kind in (("apps/v1", "Deployment"), ("v1", "ConfigMap")):
+        for kind in (Deployment, ConfigMap):
             if observed.get(kind, name) is not None:
-                plan.add(Delete(api, kind, name, "the cluster no longer has metaservers"))
+                plan.add(Delete(kind, name, "the cluster no longer has metaservers"))
     if desired is None or not observed.existing("metaserver"):
         return
     config = _configuration(settings, desired)
-    plan_objects(plan, [manifests.config_map(settings, name, names.FS_WORKER, {FILE: config})], observed.get)
-    live = observed.get("Deployment", name)
+    plan_objects(plan, [manifests.config_map(settings, name, names.FS_WORKER, {FILE: config})], observed.objects)
+    live = observed.get(Deployment, name)
     gate = "the other daemons must be updated first" if plan.updating else ""
-    plan_rollout(plan, "maintenance worker", [_workload(settings, desired, config)], lambda _: live, gate=gate)
+    plan_rollout(plan, "maintenance worker", [_workload(settings, desired, config)], observed.objects, gate=gate)
     failures = (
-        f" ({pod['metadata']['name']}: {text})"
+        f" ({pod.name}: {text})"
         for pod in observed.pods
         if component_of(pod) == names.FS_WORKER and _is_current(pod) and (text := pod_failure(pod))
     )
     if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
         plan.wait_for(f"the maintenance worker to be ready{why}")
-    elif live is not None and (not is_rolled_out(live) or live["status"].get("replicas", 1) > 1):
+    elif live is not None and (not is_rolled_out(live) or live.status.replicas > 1):
         plan.updating = True
         plan.wait_for("the previous maintenance worker to be replaced")
 
 
-def _is_current(pod: Mapping[str, Any]) -> bool:
+def _is_current(pod: Pod) -> bool:
     """Return whether the Deployment still counts on a pod. Evicted pods remain listed after they were replaced."""
-    ended = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
-    return not ended and not pod["metadata"].get("deletionTimestamp")
+    return not pod.has_ended and not pod.is_deleting
 
 
 def _configuration(settings: ClusterSettings, desired: MetaserverSettings) -> str:

@@ -10,6 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import ContainerStatus, Pod
+from curve_kube.objects.workloads import PodDisruptionBudget, StatefulSet
 from curve_operator import names
 from curve_operator.components import chunkserver, replica_server, snapshotclone
 from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
@@ -18,8 +21,7 @@ from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, pod_failure, ready_since
 from curve_operator.model.placement import Slot, tolerates_taints
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
+from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 CONDITION = "LocalPoolsReady"
@@ -42,8 +44,8 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
     slots = [slot for slot in context.layout.slots if slot.is_local]
     leaving = [item for item in context.layout.removed if item.is_local and item.name not in plan.released]
     if not slots and not leaving:
-        if observed.get("PodDisruptionBudget", name := f"{context.settings.name}-{names.LOCAL_CHUNKSERVER}"):
-            plan.add(Delete("policy/v1", "PodDisruptionBudget", name, "there are no local disks"))
+        if observed.get(PodDisruptionBudget, name := f"{context.settings.name}-{names.LOCAL_CHUNKSERVER}"):
+            plan.add(Delete(PodDisruptionBudget, name, "there are no local disks"))
         return
     _plan_budget(context, plan)
     identities = match_daemon_ids(observed)
@@ -75,8 +77,8 @@ def _plan_budget(context: PlanContext, plan: Plan) -> None:
             else:
                 plan.polling |= cordoned
     budget = manifests.local_disruption_budget(context.settings, exempt)
-    if observed.mds.known or observed.get(budget["kind"], budget["metadata"]["name"]) is None:
-        plan_objects(plan, [budget], observed.get)
+    if observed.mds.known or observed.get(PodDisruptionBudget, budget["metadata"]["name"]) is None:
+        plan_objects(plan, [budget], observed.objects)
 
 
 @dataclass(frozen=True)
@@ -131,16 +133,16 @@ def _observe_rollout(context: PlanContext, desired: Mapping[str, Manifest], reti
     """
     observed = context.observed
     nodes = {name: each["metadata"]["annotations"][names.ANNOTATION_NODE] for name, each in desired.items()}
-    live = {name: found for name in desired if (found := observed.get("StatefulSet", name))}
+    live = {name: found for name in desired if (found := observed.get(StatefulSet, name))}
     restarted = {
         name: since
         for name, each in live.items()
-        if (since := (each["metadata"].get("annotations") or {}).get(names.ANNOTATION_RESTARTED))
+        if (since := each.metadata.annotations.get(names.ANNOTATION_RESTARTED))
         and name not in retired
         and not _has_recovered(context, name)
     }
     running = {name for name in live if _is_running(context, name)}
-    changed = [name for name in running if template_hash(live[name]) != template_hash(desired[name])]
+    changed = [name for name in running if not has_same_template(live[name], desired[name])]
 
     tolerations = context.settings.storage.pods.tolerations
     schedulable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
@@ -185,7 +187,7 @@ def _plan_rollout(
             Plan(actions=plan.actions),
             "local chunkserver",
             [manifest],
-            context.workload,
+            observed.objects,
             gate="" if name in due else "another node comes first",
             pods=observed.pods_of,
             unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
@@ -200,7 +202,7 @@ def _is_running(context: PlanContext, name: str) -> bool:
 def _has_recovered(context: PlanContext, name: str) -> bool:
     """Return whether a restarted chunkserver has been ready for a while, and serves all its copysets."""
     observed = context.observed
-    workload = observed.get("StatefulSet", name)
+    workload = observed.get(StatefulSet, name)
     view = observed.view_of(name)
     if workload is None or not is_rolled_out(workload) or view is None or not view.serving:
         return False
@@ -212,16 +214,15 @@ def _has_recovered(context: PlanContext, name: str) -> bool:
 def _plan_retries(context: PlanContext, plan: Plan, abandoned: Sequence[Slot]) -> None:
     """Recreate the crashing pods of abandoned disks. The kubelet would take up to five minutes to try a new disk."""
     for pod in (pod for slot in abandoned for pod in context.observed.pods_of(slot.name)):
-        metadata = pod["metadata"]
-        status = pod.get("status") or {}
-        if not metadata.get("deletionTimestamp") and any(
-            each.get("restartCount", 0) >= _SLOW_RESTARTS
-            and each.get("state", {}).get("waiting", {}).get("reason") == "CrashLoopBackOff"
-            for key in ("initContainerStatuses", "containerStatuses")
-            for each in status.get(key) or ()
-        ):
+        containers = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+        if not pod.is_deleting and any(map(_is_restarting_slowly, containers)):
             why = "its abandoned disk may have been replaced"
-            plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
+            plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
+
+
+def _is_restarting_slowly(container: ContainerStatus) -> bool:
+    waiting = container.state.waiting
+    return container.restart_count >= _SLOW_RESTARTS and waiting is not None and waiting.reason == "CrashLoopBackOff"
 
 
 def _plan_creation(context: PlanContext, plan: Plan, slots: Sequence[Slot]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
@@ -15,7 +16,6 @@ from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, MdsSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.mds_spread import plan_mds_spread
 from curve_operator.planning.rollout import plan_rollout
 from curve_operator.planning.zone_spread import MOVING
@@ -76,7 +76,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
                 context.membership.origin + context.membership.told,
             )
         ],
-        context.workload,
+        observed.objects,
         gate="" if earlier["etcd"].done else "etcd must be updated first",
         creation_blocker="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
         unknown_state=lambda name: observed.unknown_state_reason(

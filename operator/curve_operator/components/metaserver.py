@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from curve_kube.objects.meta import Manifest
 from curve_operator.api.cluster_spec import Worker
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, server_sans
@@ -13,7 +14,6 @@ from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings, StorageSettings, options_of
 from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.names import META_POOL, OBJECT_SERVER
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
 from curve_storage.model.pool_names import DEFAULT_POOL
 

@@ -7,18 +7,19 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, is_local, parse_time, ready_since
+from curve_operator.model.observed import ObservedCluster, component_of, is_local, parse_time, ready_since
 from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
+from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
 
 CATCH_UP_DELAY = timedelta(seconds=15)
@@ -193,7 +194,7 @@ class ReplicaServers:
             plan,
             f"{self.component}(s)",
             [*(self.workload(_with_live_claim(context, slot)) for slot in slots), *leaving],
-            context.workload,
+            observed.objects,
             gate=blocker or self._restart_blocker(observed, context.now),
             pods=observed.pods_of,
             unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
@@ -208,24 +209,26 @@ class ReplicaServers:
 
         The disk settings are taken from the live objects.
         """
-        live: Any = context.workload(item.name)
-        pod = live["spec"]["template"]["spec"]
+        live = context.workload(item.name)
+        assert live is not None
         files = context.observed.configuration(item.name, self.component).get("chunk_files")
         size = files.get("size", "") if isinstance(files, dict) else ""
-        disk = DiskRequest(
-            item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size, pool=item.pool
-        )
+        is_device = any(volume.name == "dev" for volume in live.spec.template.spec.volumes)
+        disk = DiskRequest(item.path, device=is_device, size=size, pool=item.pool)
         slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.target_zone)
         slot = _with_live_claim(context, slot)
         plan_objects(
-            plan, [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)], context.observed.get
+            plan,
+            [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)],
+            context.observed.objects,
         )
         same = self.workload(slot)
-        if template_hash(same) == template_hash(live):
+        if has_same_template(live, same):
             return same
         # The pod must be able to restart on the node with its data, whatever the spec selects now, and its device must
         # not be wiped.
-        pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod.get("tolerations") or [])
+        pod_spec = context.observed.objects.manifest_of(live)["spec"]["template"]["spec"]
+        pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod_spec.get("tolerations") or [])
         return replace(self, pods=pods, wipe_devices=False).workload(slot)
 
     def _restart_blocker(self, observed: ObservedCluster, now: datetime) -> str:
@@ -241,7 +244,7 @@ class ReplicaServers:
         for pod in observed.pods:
             since = None if is_local(pod) else ready_since(pod)
             if since is not None and now - since < CATCH_UP_DELAY and component_of(pod) == self.component:
-                return f"{pod['metadata']['name']} has just become ready, and its copysets must catch up first"
+                return f"{pod.name} has just become ready, and its copysets must catch up first"
         return ""
 
     def plan_pool(
@@ -294,15 +297,19 @@ class ReplicaServers:
 
 def first_started(context: PlanContext, slots: Sequence[Slot]) -> datetime:
     """Return when the first StatefulSet of these disks was created, or else when the cluster was."""
-    workloads = [each for slot in slots if (each := context.observed.get("StatefulSet", slot.name))]
-    times = [text for each in workloads if (text := each["metadata"].get("creationTimestamp"))]
+    workloads = [each for slot in slots if (each := context.observed.get(StatefulSet, slot.name))]
+    times = [text for each in workloads if (text := each.metadata.creation_timestamp)]
     return min(map(parse_time, times), default=context.observed.created)
 
 
 def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:
     """Return the slot with the volume claim template of its StatefulSet, which Kubernetes does not allow to change."""
-    claim = claim_spec(context.workload(slot.name))
-    return replace(slot, disk=replace(slot.disk, claim=claim)) if claim else slot
+    live = context.workload(slot.name)
+    if live is None or not live.spec.volume_claim_templates:
+        return slot
+    # The template is written back, so it is taken from the manifest, which has all its fields.
+    template = context.observed.objects.manifest_of(live)["spec"]["volumeClaimTemplates"][0]
+    return replace(slot, disk=replace(slot.disk, claim=dict(template["spec"])))
 
 
 @dataclass(frozen=True)

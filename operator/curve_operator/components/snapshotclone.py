@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import SnapShotClone
@@ -19,8 +22,7 @@ from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, SnapshotCloneSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
-from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import plan_rollout, template_hash
+from curve_operator.planning.rollout import has_same_template, plan_rollout
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "snapshotclone"
@@ -88,7 +90,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan,
         "snapshotclone service",
         [workload],
-        context.workload,
+        observed.objects,
         gate=gate,
         unknown_state=lambda _: gate,
         creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",
@@ -104,7 +106,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
     report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)
     live = context.workload(_name(context.settings))
-    if ready and live and (template_hash(live) != template_hash(workload) or is_restarting(live)):
+    if ready and live and (not has_same_template(live, workload) or is_restarting(live)):
         # The reason and the message remain, because they tell why a pod with the new settings is not ready.
         plan.conditions[-1] = replace(plan.conditions[-1], ok=None)
     return Progress(ready > 0, done)
@@ -121,9 +123,9 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
 
 def is_reconfiguring(context: PlanContext) -> bool:
     """Return whether a pod may still run with a previous configuration, and so with another backup target."""
-    if (live := context.observed.get("StatefulSet", _name(context.settings))) is None:
+    if (live := context.observed.get(StatefulSet, _name(context.settings))) is None:
         return False
-    annotations = live["spec"]["template"]["metadata"].get("annotations") or {}
+    annotations = live.spec.template.metadata.annotations
     return annotations.get(_CONFIG_HASH) != _hash_configuration(context) or is_restarting(live)
 
 
@@ -142,10 +144,9 @@ def _plan_replacement(context: PlanContext, plan: Plan) -> None:
     """
     members = context.observed.service_members
     for pod in context.observed.stranded_pods(NAME):
-        metadata = pod["metadata"]
-        if members is not None and metadata["name"] not in members:
-            why = f"{metadata['name']} cannot terminate, because node {pod['spec']['nodeName']} is not ready"
-            plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", ""), force=True))
+        if members is not None and pod.name not in members:
+            why = f"{pod.name} cannot terminate, because node {pod.spec.node_name} is not ready"
+            plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version, force=True))
 
 
 def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:

@@ -1,1 +1,4 @@
-"""The controllers: `cluster` and `filesystem` reconcile the custom resources, and `node_certificates` signs CSRs."""
+"""The controllers: `cluster` and `filesystem` reconcile the custom resources, and `node_certificates` signs CSRs.
+
+`changes` has the changes to Kubernetes objects that the first two share.
+"""

@@ -8,18 +8,22 @@ names that pod's node, whatever the CSR itself claims.
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.access import CertificateSigningRequest
+from curve_kube.objects.core import Secret
+from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.kube.client import KubeClient
 from curve_operator.pki import authority as tls
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import HANG_AFTER_SECONDS, note_progress, repeat
@@ -29,7 +33,6 @@ from curve_storage.telemetry import logs
 
 LIFETIME = timedelta(days=90)
 ACCOUNT = "curve-csi-node"
-_REQUESTS = ("certificates.k8s.io/v1", "CertificateSigningRequest")
 _SELECTOR = f"{names.LABEL_NAME}=curve-csi"
 _WATCH_SECONDS = 20
 """Seconds after which the watch restarts, which retries the CSRs that could not be processed."""
@@ -46,48 +49,47 @@ class SignerCluster(NamedTuple):
     cluster: str
 
 
-def signer_cluster(request: Mapping[str, Any]) -> SignerCluster | None:
+def signer_cluster(request: CertificateSigningRequest) -> SignerCluster | None:
     """Return the cluster that should sign the CSR, or None if it is for another signer or already finished."""
-    domain, _, path = request["spec"]["signerName"].partition("/")
+    domain, _, path = request.spec.signer_name.partition("/")
     namespace, _, cluster = path.partition(".")
-    status = request.get("status") or {}
-    ended = status.get("certificate") or any(each["type"] != "Approved" for each in status.get("conditions") or ())
+    ended = request.status.certificate or any(each.type != "Approved" for each in request.status.conditions)
     return SignerCluster(namespace, cluster) if domain == names.GROUP and cluster and not ended else None
 
 
-def requesting_pod(request: Mapping[str, Any], namespace: str) -> tuple[str, str]:
+def requesting_pod(request: CertificateSigningRequest, namespace: str) -> tuple[str, str]:
     """Return the name and UID of the pod that submitted the CSR.
 
     Raises:
         PermissionDenied: The requester is not a pod with the node plugin's service account.
     """
-    spec = request["spec"]
     account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
-    if spec.get("username") != account:
+    if request.spec.username != account:
         raise PermissionDenied(
-            f"the request was made by {spec.get('username')}, but only {account} may request node certificates"
+            f"the request was made by {request.spec.username}, but only {account} may request node certificates"
         )
-    name, uid = ((spec.get("extra") or {}).get(f"authentication.kubernetes.io/pod-{key}") for key in ("name", "uid"))
+    name = request.spec.extra.get("authentication.kubernetes.io/pod-name")
+    uid = request.spec.extra.get("authentication.kubernetes.io/pod-uid")
     if not name or not uid:
         raise PermissionDenied("the requester's token is not bound to a pod, so its node cannot be determined")
     return name[0], uid[0]
 
 
-def node_of(pod: Mapping[str, Any] | None, uid: str) -> str:
+def node_of(pod: Pod | None, uid: str) -> str:
     """Return the node of the pod, or raise PermissionDenied if the pod with this UID is gone or not scheduled."""
-    if pod is None or pod["metadata"]["uid"] != uid or not pod["spec"].get("nodeName"):
+    if pod is None or pod.uid != uid or not pod.spec.node_name:
         raise PermissionDenied("the requesting pod does not exist or is not scheduled on a node")
-    return str(pod["spec"]["nodeName"])
+    return pod.spec.node_name
 
 
-def certify(request: Mapping[str, Any], node: str, authority: tls.Authority, now: datetime) -> bytes:
+def certify(request: CertificateSigningRequest, node: str, authority: tls.Authority, now: datetime) -> bytes:
     """Return a PEM certificate for the node. Only the public key is taken from the CSR.
 
     Raises:
         PermissionDenied: The CSR has no valid ECDSA key.
     """
     try:
-        key = x509.load_pem_x509_csr(base64.b64decode(request["spec"]["request"])).public_key()
+        key = x509.load_pem_x509_csr(base64.b64decode(request.spec.request)).public_key()
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
@@ -95,30 +97,33 @@ def certify(request: Mapping[str, Any], node: str, authority: tls.Authority, now
     return tls.certify(authority, f"node {node}"[:64], [Caller(CallerRole.NODE, node).uri], key, now, LIFETIME)
 
 
-async def process_request(kube: KubeClient, request: Manifest, signer: SignerCluster, now: datetime) -> None:
+async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCluster, now: datetime) -> None:
     """Approve and sign the CSR, or deny it.
 
     Raises:
         CurveError: The decision cannot be made yet.
     """
-    name = request["metadata"]["name"]
+    request = from_manifest(CertificateSigningRequest, manifest)
 
     async def add_condition(condition_type: str, message: str) -> None:
         # If the CSR already has a condition, it was approved earlier. An approval cannot be withdrawn, so a denial is
         # recorded as Failed.
-        if (request.get("status") or {}).get("conditions"):
+        if request.status.conditions:
             if condition_type == "Approved":
                 return
             condition_type = "Failed"
         condition = {"type": condition_type, "status": "True", "reason": "CurveOperator", "message": message}
-        body = {"status": {"conditions": [*((request.get("status") or {}).get("conditions") or ()), condition]}}
-        await kube.patch(*_REQUESTS, name, "", body, subresource="status" if condition_type == "Failed" else "approval")
+        # The patch replaces the whole list, so the existing conditions are copied with all their fields.
+        existing = manifest["status"]["conditions"] if request.status.conditions else []
+        body = {"status": {"conditions": [*existing, condition]}}
+        subresource = "status" if condition_type == "Failed" else "approval"
+        await kube.patch(CertificateSigningRequest, request.name, "", body, subresource=subresource)
 
     try:
         pod_name, uid = requesting_pod(request, signer.namespace)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
-    pod = await kube.get("v1", "Pod", pod_name, signer.namespace)
+    pod = await kube.get(Pod, pod_name, signer.namespace)
     authority = await _authority(kube, signer)
     try:
         node = node_of(pod, uid)
@@ -127,7 +132,7 @@ async def process_request(kube: KubeClient, request: Manifest, signer: SignerClu
         return await add_condition("Denied", refusal.what)
     await add_condition("Approved", f"pod {pod_name} is on node {node}")
     signed = {"status": {"certificate": base64.b64encode(certificate).decode()}}
-    await kube.patch(*_REQUESTS, name, "", signed, subresource="status")
+    await kube.patch(CertificateSigningRequest, request.name, "", signed, subresource="status")
     log.info("issued a node certificate", node=node, cluster=f"{signer.namespace}/{signer.cluster}")
 
 
@@ -136,8 +141,8 @@ async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:
 
     The Secret's labels are checked, so that an unrelated CA whose Secret has the same name is not used.
     """
-    secret = await kube.get("v1", "Secret", f"{signer.cluster}-ca", signer.namespace) or {}
-    ours = names.labels(signer.cluster).items() <= (secret.get("metadata", {}).get("labels") or {}).items()
+    secret = await kube.get(Secret, f"{signer.cluster}-ca", signer.namespace)
+    ours = secret is not None and names.labels(signer.cluster).items() <= secret.metadata.labels.items()
     authority = parse_authority(secret) if ours else None
     if authority is None:
         raise Unavailable(
@@ -163,25 +168,28 @@ async def serve(kube: KubeClient, namespaces: Sequence[str]) -> None:
 
 async def _process_watched(kube: KubeClient, namespaces: Sequence[str]) -> None:
     """Process the CSRs that one watch request reports."""
-    async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
+    async for event in kube.watch(CertificateSigningRequest, labels=_SELECTOR, seconds=_WATCH_SECONDS):
         note_progress()
+        if event.type not in ("ADDED", "MODIFIED"):
+            continue
+        request = event.object
         try:
             await _process_if_ours(kube, request, namespaces)
         # Every node can create a request, so a malformed one must not keep the others waiting.
         except Exception as error:
             log.warning(
                 "cannot process a node's certificate signing request yet; will retry",
-                request=request["metadata"]["name"],
+                request=request.name,
                 reason=str(error),
                 exc_info=not isinstance(error, CurveError),
             )
 
 
-async def _process_if_ours(kube: KubeClient, request: Manifest, namespaces: Sequence[str]) -> None:
+async def _process_if_ours(kube: KubeClient, request: CertificateSigningRequest, namespaces: Sequence[str]) -> None:
     signer = signer_cluster(request)
     if signer is None or (namespaces and signer.namespace not in namespaces):
         return
     # Read the current state, because the operator's own approval also produces a watch event.
-    fresh = await kube.get(*_REQUESTS, request["metadata"]["name"])
-    if fresh is not None and signer_cluster(fresh) == signer:
+    fresh = await kube.get_manifest(CertificateSigningRequest, request.name)
+    if fresh is not None and signer_cluster(from_manifest(CertificateSigningRequest, fresh)) == signer:
         await process_request(kube, fresh, signer, datetime.now(UTC))

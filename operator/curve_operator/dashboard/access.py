@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import TypeVar
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.access import SubjectAccessReview, TokenReview
+from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_operator import names
-from curve_operator.kube.client import KubeClient
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.dashboard.backend import Scope, User
 from curve_storage.errors import PermissionDenied, Unauthenticated
+
+Review = TypeVar("Review", TokenReview, SubjectAccessReview)
 
 MAX_CONCURRENT_REVIEWS = 16
 """Anyone can cause reviews, so they get only some of the connections to the API server."""
@@ -58,11 +62,10 @@ class KubernetesAccess:
         """Return the owner of a token that was issued for the dashboard or for the API server."""
         if token:
             for audiences in ([names.DASHBOARD_AUDIENCE], []):
-                status = await self._review("authentication", "TokenReview", {"token": token, "audiences": audiences})
-                if status.get("authenticated"):
-                    user = status["user"]
-                    extra = tuple((key, tuple(values)) for key, values in (user.get("extra") or {}).items())
-                    return User(user["username"], user.get("uid", ""), tuple(user.get("groups") or ()), extra)
+                review = await self._review(TokenReview, {"token": token, "audiences": audiences})
+                if review.status.authenticated:
+                    user = review.status.user
+                    return User(user.username, user.uid, user.groups, tuple(user.extra.items()))
         raise Unauthenticated("Kubernetes does not accept this token, which may have expired")
 
     async def find_scope(self, user: User, namespaces: Collection[str]) -> Scope:
@@ -92,9 +95,9 @@ class KubernetesAccess:
     async def _is_allowed(self, user: User, permission: Permission) -> bool:
         subject = {"user": user.name, "uid": user.uid, "groups": user.groups, "extra": dict(user.extra)}
         spec = {**subject, "resourceAttributes": asdict(permission)}
-        return bool((await self._review("authorization", "SubjectAccessReview", spec)).get("allowed"))
+        return (await self._review(SubjectAccessReview, spec)).status.allowed
 
-    async def _review(self, group: str, kind: str, spec: Manifest) -> Any:
+    async def _review(self, kind: type[Review], spec: Manifest) -> Review:
+        manifest = {"apiVersion": kind.resource.api_version, "kind": kind.resource.kind, "metadata": {}, "spec": spec}
         async with self._reviews:
-            review = {"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "metadata": {}, "spec": spec}
-            return (await self._kube.create(review))["status"]
+            return from_manifest(kind, await self._kube.create(kind, manifest))

@@ -9,10 +9,13 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from curve_kube.objects.meta import Manifest
+from curve_kube.client import KubeClient
+from curve_kube.objects.catalog import kind_of
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess, Permission
-from curve_operator.kube.client import KubeClient
 from curve_operator.status.events import EventText
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.dashboard.backend import Action, ActionKind, User
@@ -24,7 +27,6 @@ from curve_storage.telemetry import logs
 from curve_storage.units import format_quantity
 
 _SNAPSHOT_GROUP = names.SNAPSHOT_API.partition("/")[0]
-_CLAIM = ("v1", "PersistentVolumeClaim")
 _log = logs.get("curve_operator.dashboard")
 
 
@@ -58,7 +60,7 @@ class KubernetesActions:
         subject = await self._read_subject(_find_claim(action, state))
         await change.make(user)
         _log.info("carried out a user's action", user=user.name, command=change.command)
-        publisher = StatusPublisher(self._kube, subject["kind"], socket.gethostname(), lambda: True, time.time)
+        publisher = StatusPublisher(self._kube, socket.gethostname(), lambda: True, time.time)
         message = f"{user.name} used the dashboard for: {change.command}"
         await publisher.emit_event(subject, EventText("Normal", "DashboardAction", message))
 
@@ -84,7 +86,7 @@ class KubernetesActions:
         return _Change(
             (Permission("patch", "", "persistentvolumeclaims", claim.namespace, claim.claim),),
             shlex.join(["kubectl", "-n", claim.namespace, "patch", "pvc", claim.claim, "-p", json.dumps(patch)]),
-            lambda _: self._kube.patch(*_CLAIM, claim.claim, claim.namespace, patch),
+            lambda _: self._kube.patch(PersistentVolumeClaim, claim.claim, claim.namespace, patch),
         )
 
     def _plan_snapshot(self, claim: Volume, name: str, spec: Manifest) -> _Change:
@@ -124,15 +126,16 @@ class KubernetesActions:
 
     def _plan_creation(self, manifest: Manifest, *permissions: Permission) -> _Change:
         command = f"echo {shlex.quote(json.dumps(manifest))} | kubectl create -f -"
-        return _Change(permissions, command, lambda _: self._kube.create(manifest))
+        return _Change(permissions, command, lambda _: self._kube.create(kind_of(manifest), manifest))
 
-    async def _read_subject(self, claim: Volume | None) -> Manifest:
+    async def _read_subject(self, claim: Volume | None) -> KubeObject:
         """Return the object on which an action is recorded: its claim, or else the cluster's resource."""
         cluster = self._cluster
+        found: KubeObject | None
         if claim is None:
-            found = await self._kube.get(names.API, names.KIND, cluster.name, cluster.namespace)
+            found = await self._kube.get(CurveCluster, cluster.name, cluster.namespace)
         else:
-            found = await self._kube.get(*_CLAIM, claim.claim, claim.namespace)
+            found = await self._kube.get(PersistentVolumeClaim, claim.claim, claim.namespace)
         if found is None:
             raise NotFound(f"{(claim or cluster).name} no longer exists")
         return found

@@ -14,8 +14,8 @@ from itertools import chain
 import aiohttp
 import msgspec
 
-from curve_kube.objects.meta import Manifest
-from curve_operator import inventory, names
+from curve_kube.objects.pods import Pod
+from curve_operator import names
 from curve_storage.diagnosis.kube import Database, DatabaseMember, Statement
 from curve_storage.system.network import join_address
 
@@ -65,20 +65,20 @@ _ENGINES = {
 }
 
 
-async def fetch_databases(pods: Iterable[Manifest]) -> list[Database]:
+async def fetch_databases(pods: Iterable[Pod]) -> list[Database]:
     """Return the databases that the pods belong to. The role of a member that does not answer is unknown."""
-    releases: dict[tuple[str, str, str], list[Manifest]] = {}
+    releases: dict[tuple[str, str, str], list[Pod]] = {}
     for pod in pods:
-        labels = pod["metadata"].get("labels") or {}
+        labels = pod.metadata.labels
         if (chart := labels.get(names.LABEL_NAME)) in _ENGINES and _find_port(pod, _ENGINES[chart].port_name):
-            key = (pod["metadata"]["namespace"], labels.get(names.LABEL_INSTANCE, ""), str(chart))
+            key = (pod.namespace, labels.get(names.LABEL_INSTANCE, ""), str(chart))
             releases.setdefault(key, []).append(pod)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)) as http:
         return await asyncio.gather(*(_fetch_database(http, *key, releases[key]) for key in sorted(releases)))
 
 
 async def _fetch_database(
-    http: aiohttp.ClientSession, namespace: str, release: str, chart: str, pods: Sequence[Manifest]
+    http: aiohttp.ClientSession, namespace: str, release: str, chart: str, pods: Sequence[Pod]
 ) -> Database:
     engine = _ENGINES[chart]
     database = Database(namespace=namespace, name=release, engine=engine.name)
@@ -89,23 +89,23 @@ async def _fetch_database(
     database.statements = sorted(chain(*statements), key=lambda each: -each.seconds)[:MAX_STATEMENTS]
     for pod, own in zip(pods, everyone, strict=True):
         member = DatabaseMember(
-            pod=pod["metadata"]["name"],
-            ready=inventory.is_ready(pod),
-            node=pod["spec"].get("nodeName", ""),
-            claims=inventory.claims_of(pod),
+            pod=pod.name,
+            ready=pod.is_ready,
+            node=pod.spec.node_name,
+            claims=pod.claim_names,
         )
         engine.describe(member, own, everyone)
         database.members.append(member)
     return database
 
 
-def _find_port(pod: Manifest, name: str) -> int:
+def _find_port(pod: Pod, name: str) -> int:
     """Return the number of a server's port, or 0 for other pods, such as those of a chart's Jobs."""
-    ports = (port for container in pod["spec"]["containers"] for port in container.get("ports") or ())
-    return next((int(port["containerPort"]) for port in ports if port.get("name") == name), 0)
+    ports = (port for container in pod.spec.containers for port in container.ports)
+    return next((port.container_port for port in ports if port.name == name), 0)
 
 
-async def _fetch_metrics(http: aiohttp.ClientSession, pod: Manifest, engine: _Engine) -> Metrics:
+async def _fetch_metrics(http: aiohttp.ClientSession, pod: Pod, engine: _Engine) -> Metrics:
     """Return the largest value of each metric of interest, or nothing if there is no valid reply."""
     body = await _fetch(http, pod, engine.port_name, "/metrics")
     try:
@@ -115,29 +115,28 @@ async def _fetch_metrics(http: aiohttp.ClientSession, pod: Manifest, engine: _En
     return dict(sorted((name, value) for name, value in samples if 0 <= value < 2**63))
 
 
-async def _fetch_statements(http: aiohttp.ClientSession, pod: Manifest) -> list[Statement]:
+async def _fetch_statements(http: aiohttp.ClientSession, pod: Pod) -> list[Statement]:
     """Return a server's most expensive statements, or nothing if there is no valid reply."""
     try:
         found = msgspec.json.decode(await _fetch(http, pod, "monitor", "/statements"), type=list[Statement])
     except (msgspec.DecodeError, ValueError, RecursionError):
         return []
     return [
-        msgspec.structs.replace(each, text=each.text[:MAX_STATEMENT_LENGTH], pod=pod["metadata"]["name"])
+        msgspec.structs.replace(each, text=each.text[:MAX_STATEMENT_LENGTH], pod=pod.name)
         for each in found[:MAX_STATEMENTS]
         if 0 < each.calls < 2**63 and 0 <= each.seconds < 2**63
     ]
 
 
-async def _fetch(http: aiohttp.ClientSession, pod: Manifest, port_name: str, path: str) -> bytes:
+async def _fetch(http: aiohttp.ClientSession, pod: Pod, port_name: str, path: str) -> bytes:
     """Return the body of a pod's reply, which is empty after a failure."""
-    status = pod.get("status") or {}
     port = _find_port(pod, port_name)
     body = bytearray()
     # The address of a finished pod may already belong to another tenant's.
-    if status.get("phase") != "Running" or not status.get("podIP") or not port:
+    if pod.status.phase != "Running" or not pod.status.pod_ip or not port:
         return b""
     try:
-        async with http.get(f"http://{join_address(status['podIP'], port)}{path}", allow_redirects=False) as reply:
+        async with http.get(f"http://{join_address(pod.status.pod_ip, port)}{path}", allow_redirects=False) as reply:
             async for part in reply.content.iter_any():
                 body += part
                 if len(body) > MAX_REPLY_BYTES:

@@ -15,7 +15,7 @@ from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
 from curve_operator.dashboard.actions import KubernetesActions
 from curve_operator.dashboard.source import StateSource
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from curve_storage.client.config import load_client_config
 from curve_storage.dashboard.backend import Backend
 from curve_storage.dashboard.server import create_app, serving

@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import time
 
-from curve_kube.objects.meta import Manifest
-from curve_operator import inventory, names
+import msgspec
+
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CurveReplication
+from curve_kube.objects.meta import KubeObject, ObjectMeta
+from curve_kube.objects.pods import Container, Pod, PodSpec
+from curve_kube.objects.snapshots import VolumeSnapshot
+from curve_operator import inventory
 from curve_operator.dashboard.databases import fetch_databases
-from curve_operator.kube.client import KubeClient
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.config import ClientConfig
 from curve_storage.diagnosis.collect import collect_state
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.samples import Target
-from curve_storage.errors import CurveError, NotFound
+from curve_storage.errors import CurveError
 from curve_storage.rpc.mds_client import MdsClient
 
 MIN_PAUSE_SECONDS = 5.0
@@ -23,7 +28,7 @@ MAX_PAUSE_SECONDS = 60.0
 PAUSE_FACTOR = 10
 """Between two listings, the API server is left alone for this many times as long as the first one took."""
 _LISTING_WAIT_SECONDS = 2.0
-_OWN_KINDS = (names.KIND, names.FILESYSTEM_KIND, names.REPLICATION_KIND)
+_OWN_KINDS = (CurveCluster, CurveFilesystem, CurveReplication)
 
 
 class StateSource:
@@ -69,21 +74,22 @@ class StateSource:
             self._records = None
 
     async def _read_kubernetes(self) -> None:
-        objects: list[Manifest] = []
+        objects: list[KubeObject] = []
         failures: dict[str, str] = {}
 
-        async def list_kind(api: str, kind: str) -> None:
+        async def list_kind(kind: type[KubeObject]) -> None:
             namespace = self._namespace if kind in _OWN_KINDS else ""
             try:
-                objects.extend(filter(None, await self._kube.list(api, kind, namespace, keep=_reduce)))
-            except NotFound:
-                # The CRD is not installed, so there are no such objects.
-                return
+                # A list that fails halfway must not contribute a part of its objects.
+                found = [
+                    kept async for item in self._kube.list(kind, namespace, missing_ok=True) if (kept := _reduce(item))
+                ]
+                objects.extend(found)
             except CurveError as error:
-                failures[kind] = error.what
+                failures[kind.resource.kind] = error.what
 
         started = time.monotonic()
-        await asyncio.gather(*(list_kind(each.api_version, each.kind) for each in inventory.RESOURCES))
+        await asyncio.gather(*map(list_kind, inventory.KINDS))
         pause = min(max(PAUSE_FACTOR * (time.monotonic() - started), MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         self._next_listing = time.monotonic() + pause
         records = await asyncio.to_thread(inventory.convert, objects, self._namespace, failures)
@@ -91,28 +97,25 @@ class StateSource:
             # The daemons most likely still run at their last addresses.
             records.unknown["databases"] = failures["Pod"]
         else:
-            pods = [each for each in objects if each["kind"] == "Pod"]
+            pods = [each for each in objects if isinstance(each, Pod)]
             self._targets = inventory.find_targets(pods, self._namespace)
             users = {(each.namespace, each.name) for each in records.pods}
-            records.databases = await fetch_databases(
-                pod for pod in pods if (pod["metadata"]["namespace"], pod["metadata"]["name"]) in users
-            )
+            records.databases = await fetch_databases(pod for pod in pods if (pod.namespace, pod.name) in users)
         self._records = records
 
 
-def _reduce(item: Manifest) -> Manifest:
-    """Strip the largest unused fields, and return {} for a pod that has nothing to do with storage."""
-    item["metadata"].pop("managedFields", None)
-    if item["kind"] == "Node":
-        item["status"].pop("images", None)
-    elif item["kind"] == "VolumeSnapshot":
+def _reduce(item: KubeObject) -> KubeObject | None:
+    """Strip the largest unused fields, and return None for a pod that has nothing to do with storage."""
+    if isinstance(item, VolumeSnapshot):
         # Schedules keep several of these for every claim.
-        for key in ("annotations", "finalizers", "labels", "ownerReferences"):
-            item["metadata"].pop(key, None)
-    elif item["kind"] == "Pod":
-        if not (inventory.claims_of(item) or inventory.component_of(item, item["metadata"]["namespace"])):
-            return {}
-        spec = item["spec"]
-        containers = [{key: each.get(key) for key in ("name", "args", "ports")} for each in spec["containers"]]
-        item["spec"] = {"nodeName": spec.get("nodeName", ""), "volumes": spec.get("volumes"), "containers": containers}
+        metadata = ObjectMeta(
+            name=item.name, namespace=item.namespace, uid=item.uid, creation_timestamp=item.metadata.creation_timestamp
+        )
+        return msgspec.structs.replace(item, metadata=metadata)
+    if isinstance(item, Pod):
+        if not (item.claim_names or inventory.component_of(item, item.namespace)):
+            return None
+        containers = tuple(Container(name=each.name, args=each.args, ports=each.ports) for each in item.spec.containers)
+        spec = PodSpec(node_name=item.spec.node_name, volumes=item.spec.volumes, containers=containers)
+        return msgspec.structs.replace(item, spec=spec)
     return item

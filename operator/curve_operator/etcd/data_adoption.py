@@ -7,6 +7,7 @@ lists the earlier members in the `etcd-members` annotation.
 
 from __future__ import annotations
 
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.etcd import member_list as rosters
 from curve_operator.model.actions import Delete, Plan
@@ -15,7 +16,7 @@ from curve_operator.model.settings import ClusterSettings
 
 
 def _has_pool(observed: ObservedCluster) -> bool:
-    return bool(observed.status.get("poolCreated") or observed.mds.pools)
+    return bool(observed.status.pool_created or observed.mds.pools)
 
 
 def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> bool:
@@ -27,13 +28,9 @@ def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster,
     membership = rosters.load_stored(settings, observed)
     if membership is None or _has_pool(observed) or rosters.annotation_hash(settings) in ("", membership.told):
         return False
-    workloads = [item["metadata"]["name"] for item in observed.workloads("etcd")]
+    workloads = [item.name for item in observed.workloads("etcd")]
     for name in workloads:
-        plan.add(
-            Delete(
-                "apps/v1", "StatefulSet", name, f"annotation {names.ANNOTATION_ETCD_MEMBERS} lists other etcd members"
-            )
-        )
+        plan.add(Delete(StatefulSet, name, f"annotation {names.ANNOTATION_ETCD_MEMBERS} lists other etcd members"))
     return bool(workloads) or any(component_of(pod) == "etcd" for pod in observed.pods)
 
 

@@ -14,8 +14,9 @@ from typing import Literal
 
 from pydantic import TypeAdapter, ValidationError
 
+from curve_kube.objects.core import ConfigMap
 from curve_operator import names
-from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.observed import ObservedCluster, data_node
 from curve_operator.model.settings import ClusterSettings
 
 KEY = "members.json"
@@ -94,7 +95,8 @@ _MEMBER_LIST_ADAPTER = TypeAdapter(MemberList)
 
 def load_stored(settings: ClusterSettings, observed: ObservedCluster) -> MemberList | None:
     """Return the member list in the ConfigMap, or None if it is missing or malformed."""
-    text = ((observed.get("ConfigMap", settings.etcd_service) or {}).get("data") or {}).get(KEY, "")
+    config_map = observed.get(ConfigMap, settings.etcd_service)
+    text = config_map.data.get(KEY, "") if config_map else ""
     try:
         return _MEMBER_LIST_ADAPTER.validate_json(text)
     except ValidationError:
@@ -107,16 +109,16 @@ def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> Mem
         return found
     status = observed.status
     former = tuple(
-        FormerMember(each["name"], each["node"], observed.created, each.get("state") == "Kept")
-        for each in status.get("etcdFormerMembers") or ()
+        FormerMember(each.name, each.node, observed.created, each.state == "Kept")
+        for each in status.etcd_former_members
     )
-    reported = {each["name"]: each for each in status.get("etcdMembers") or ()}
-    nodes = {name: each["node"] for name, each in reported.items()}
+    learners = {each.name for each in status.etcd_members if each.state == "Learner"}
+    nodes = {each.name: each.node for each in status.etcd_members}
     for item in observed.workloads("etcd"):
-        if item["spec"].get("replicas") != 0:
-            nodes[item["metadata"]["name"]] = (item["metadata"].get("annotations") or {}).get(names.ANNOTATION_NODE, "")
+        if item.spec.replicas != 0:
+            nodes[item.name] = data_node(item)
     members = (
-        Member(name, node, votes=reported.get(name, {}).get("state") != "Learner")
+        Member(name, node, votes=name not in learners)
         for name, node in sorted(nodes.items())
         if name not in {each.name for each in former}
     )

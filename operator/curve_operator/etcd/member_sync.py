@@ -6,12 +6,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 
+from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
 from curve_operator.etcd import member_list as rosters
 from curve_operator.etcd.member_list import FormerMember, Member, MemberList
 from curve_operator.etcd.placement import MemberPlacement, member_placement
 from curve_operator.model.etcd_status import CORRUPT
-from curve_operator.model.observed import ObservedCluster, parse_time, ready_replicas
+from curve_operator.model.observed import ObservedCluster, data_node, parse_time, ready_replicas
 from curve_operator.model.placement import ClusterLayout, Node
 from curve_operator.model.settings import ClusterSettings
 
@@ -42,11 +43,11 @@ class EtcdContext:
         return self.settings.etcd.claim is None
 
     def node_of(self, member: Member) -> Node | None:
-        placed = ((pod.get("spec") or {}).get("nodeName", "") for pod in self.observed.pods_of(member.name))
+        placed = (pod.spec.node_name for pod in self.observed.pods_of(member.name))
         return self.placement.nodes.get(member.node or next(placed, ""))
 
     def is_ready(self, member: Member) -> bool:
-        return ready_replicas(self.observed.get("StatefulSet", member.name)) > 0
+        return ready_replicas(self.observed.get(StatefulSet, member.name)) > 0
 
     def is_alive(self, member: Member) -> bool:
         """Return whether the member's pod is ready, or the member responds and its node is ready."""
@@ -56,10 +57,9 @@ class EtcdContext:
     def has_lost_data(self, member: Member) -> bool:
         """Return whether the member has run before and cannot restart because its data is gone."""
         pods = [] if member.start or member.name in self.observed.etcd.statuses else self.observed.pods_of(member.name)
-        for container in (one for pod in pods for one in (pod.get("status") or {}).get("containerStatuses") or ()):
-            state = container.get("state") or {}
-            ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
-            if "running" not in state and DATA_LOST_MESSAGE in str(ended.get("message")):
+        for container in (one for pod in pods for one in pod.status.container_statuses):
+            ended = container.state.terminated or container.last_state.terminated
+            if container.state.running is None and ended is not None and DATA_LOST_MESSAGE in ended.message:
                 return True
         return False
 
@@ -79,9 +79,9 @@ def sync_members(context: EtcdContext) -> MemberList:
         "",
         membership.told,
     )
-    if not membership.members or not (observed.status.get("poolCreated") or observed.workloads("etcd") or has_run):
+    if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
         return _initial_members(context, membership)
-    if not (observed.status.get("poolCreated") or observed.cluster_id or rosters.load_stored(settings, observed)):
+    if not (observed.status.pool_created or observed.cluster_id or rosters.load_stored(settings, observed)):
         membership = _resume_bootstrap(context, membership)
     if observed.etcd.known:
         membership = _merge_reported_members(context, membership)
@@ -139,8 +139,7 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
             member, votes=not reported.learner, start="" if reported.started else "existing", seen=reported.started
         )
         if context.uses_host_paths and not member.node:
-            workload = context.observed.get("StatefulSet", member.name) or {"metadata": {}}
-            node = (workload["metadata"].get("annotations") or {}).get(names.ANNOTATION_NODE, "")
+            node = data_node(context.observed.get(StatefulSet, member.name))
             others = [each.node for each in members if each.name != member.name]
             member = replace(
                 member,
@@ -185,13 +184,12 @@ def _quorum_since(context: EtcdContext, membership: MemberList) -> datetime | No
     The operator cannot rely on its own observations, because it may have been down or paused too.
     """
     starts = sorted(
-        parse_time(started)
+        parse_time(running.started_at)
         for each in membership.voters
         if each.name in context.observed.etcd.statuses
         for pod in context.observed.pods_of(each.name)
-        for container in (pod.get("status") or {}).get("containerStatuses") or ()
-        if container["name"] == "etcd"
-        and (started := ((container.get("state") or {}).get("running") or {}).get("startedAt"))
+        for container in pod.status.container_statuses
+        if container.name == "etcd" and (running := container.state.running) and running.started_at
     )
     last = len(membership.voters) // 2
     return starts[last] if last < len(starts) else None
@@ -205,18 +203,19 @@ def _former_members(context: EtcdContext, membership: MemberList) -> tuple[Forme
     observed = context.observed
     found = []
     for each in membership.former:
-        job = (observed.get("Job", rosters.wipe_job_name(each.name)) or {}).get("status") or {}
-        unknown = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER
-        has_data = (
-            not job.get("succeeded") and not unknown if each.node else names.data_claim(each.name) in observed.claims
-        )
-        if has_data or observed.get("StatefulSet", each.name):
+        if each.node:
+            job = observed.get(Job, rosters.wipe_job_name(each.name))
+            is_wiped = job is not None and job.status.succeeded > 0
+            is_node_gone = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER
+            has_data = not is_wiped and not is_node_gone
+        else:
+            has_data = names.data_claim(each.name) in observed.claims
+        if has_data or observed.get(StatefulSet, each.name):
             found.append(each)
     known = {*membership.names, *(each.name for each in found)}
-    for metadata in (item["metadata"] for item in observed.workloads("etcd")):
-        if metadata["name"] not in known:
-            node = (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE, "")
-            found.append(FormerMember(metadata["name"], node, context.now, kept=True))
+    for item in observed.workloads("etcd"):
+        if item.name not in known:
+            found.append(FormerMember(item.name, data_node(item), context.now, kept=True))
     return tuple(found)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator.etcd.member_list import Member, MemberList, new_name
 from curve_operator.etcd.member_sync import EtcdContext
 from curve_operator.model.actions import ChangeEtcd
@@ -78,7 +79,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             return NextChange(ChangeEtcd("promote", address, member.name, _id(context, member), reason), waiting)
     if waits:
         return NextChange(waiting="; ".join(waits))
-    workloads = [context.observed.get("StatefulSet", each.name) for each in voters]
+    workloads = [context.observed.get(StatefulSet, each.name) for each in voters]
     if len(_responding_voters(context, membership)) < len(voters) or not all(
         item and not is_restarting(item) for item in workloads
     ):
@@ -158,7 +159,7 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
         return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
     # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
     # the empty members onto the nodes that hold that data.
-    moves = context.uses_host_paths and observed.status.get("poolCreated") and not observed.cluster_id_mismatch
+    moves = context.uses_host_paths and observed.status.pool_created and not observed.cluster_id_mismatch
     if moves and (node := context.placement.better_node(nodes, membership.shunned, context.now)):
         return _add(context, membership, f"moving an etcd member to {node}")
     return None

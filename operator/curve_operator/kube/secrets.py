@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping
-from typing import Any
+
+from curve_kube.objects.core import Secret
 
 
-def data(secret: Mapping[str, Any] | None, key: str) -> bytes:
-    """Return the decoded value of a key, or empty bytes if it is missing or not valid base64."""
-    text = ((secret or {}).get("data") or {}).get(key) or ""
-    try:
-        return base64.b64decode(text, validate=True)
-    except ValueError:
-        return b""
+def data(secret: Secret | None, key: str) -> bytes:
+    """Return the decoded value of a key, or empty bytes if the Secret or the key is missing."""
+    return secret.value(key) if secret else b""
 
 
 def encode(values: Mapping[str, bytes]) -> dict[str, str]:

@@ -5,10 +5,10 @@ Actions are plain data. Each has a `reason`, which is logged when a controller a
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
+from curve_kube.objects.meta import KubeObject, Manifest
 from curve_operator.model.placement import SpreadProgress
 from curve_operator.pki.authority import Authority
 
@@ -17,7 +17,7 @@ from curve_operator.pki.authority import Authority
 class Apply:
     """Create or update a Kubernetes object by server-side apply."""
 
-    manifest: Mapping[str, Any]
+    manifest: Manifest
     reason: str
 
 
@@ -29,12 +29,16 @@ class Delete:
     waiting for its node to confirm that it has stopped.
     """
 
-    api: str
-    kind: str
+    object_type: type[KubeObject]
     name: str
     reason: str
     version: str = ""
     force: bool = False
+
+    @property
+    def kind(self) -> str:
+        """The name of the object's kind, such as "Pod"."""
+        return self.object_type.resource.kind
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,10 @@ running pod links the two, so the status records the ID for times when the daemo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from curve_operator import names
+from curve_operator.api.cluster_status import DiskStatus
 from curve_operator.model.observed import ObservedCluster, is_up
 
 
@@ -27,17 +26,16 @@ class DaemonIds:
     replaces: tuple[int, ...] = ()
 
 
-def status_entries(observed: ObservedCluster) -> dict[str, Mapping[str, Any]]:
+def status_entries(observed: ObservedCluster) -> dict[str, DiskStatus]:
     """Return each daemon's entry in the resource's status, by name."""
-    status = observed.status
-    return {item["name"]: item for key in ("disks", "metaservers") for item in status.get(key) or ()}
+    return {item.name: item for item in (*observed.status.disks, *observed.status.metaservers)}
 
 
 def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
-    before = status_entries(observed) if observed.status.get("clusterId") == observed.cluster_id else {}
+    before = status_entries(observed) if observed.status.cluster_id == observed.cluster_id else {}
     running = _running(observed)
-    last = {name: int(item.get("id") or 0) for name, item in before.items()}
+    last = {name: item.id for name, item in before.items()}
     earlier = set(last.values())
     runs = {daemon_id: name for name, daemon_id in running.items()}
 
@@ -55,7 +53,7 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
 
     found = {}
     for name in {*before, *running}:
-        replaces = list(before.get(name, {}).get("replaces") or ())
+        replaces = list(before[name].replaces) if name in before else []
         # Disks that have only swapped names among themselves do not replace anything.
         if name in running and running[name] not in earlier:
             replaces.append(last.get(name, 0))
@@ -71,7 +69,7 @@ def _running(observed: ObservedCluster) -> dict[str, int]:
     """
     daemons: dict[int, set[str]] = {}
     for pod in observed.pods:
-        name = (pod["metadata"].get("labels") or {}).get(names.LABEL_DAEMON)
+        name = pod.metadata.labels.get(names.LABEL_DAEMON)
         if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
             daemons.setdefault(view.id, set()).add(name)
     return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}

@@ -9,19 +9,28 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import yaml
 
+from curve_kube.objects import core
+from curve_kube.objects.core import ConfigMap
+from curve_kube.objects.custom import CustomResource
+from curve_kube.objects.meta import KubeObject, find_condition, is_true
+from curve_kube.objects.pods import ContainerStatus, Pod
+from curve_kube.objects.workloads import StatefulSet, Workload
 from curve_operator import names
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import ExistingDaemon, Node
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
-Manifest = Mapping[str, Any]
+K = TypeVar("K", bound=KubeObject)
 
 NODE_RECOVERY_GRACE = timedelta(minutes=1)
 """The time within which a recovered node reports its pods' readiness.
@@ -179,19 +188,15 @@ NO_BACKUP_VIEW = BackupView(unknown="the snapshotclone service or the MDS is not
 class ObservedResource:
     """The resource that is being reconciled, with accessors that apply to every kind."""
 
-    resource: Manifest
+    resource: CustomResource
 
     @property
     def deleting(self) -> bool:
-        return bool(self.resource["metadata"].get("deletionTimestamp"))
+        return self.resource.is_deleting
 
     @property
-    def finalizers(self) -> list[str]:
-        return list(self.resource["metadata"].get("finalizers") or [])
-
-    @property
-    def status(self) -> dict[str, Any]:
-        return dict(self.resource.get("status") or {})
+    def finalizers(self) -> tuple[str, ...]:
+        return self.resource.metadata.finalizers
 
 
 @dataclass(frozen=True)
@@ -199,7 +204,7 @@ class ObservedCluster(ObservedResource):
     """Everything that one reconcile observed about a cluster.
 
     Attributes:
-        objects: The cluster's Kubernetes objects, by (kind, name).
+        objects: The cluster's Kubernetes objects, except its pods and PVCs.
         mds_view: The MDS's status, even if it serves another cluster. Most callers should use `mds`.
         persistent_volumes: The PersistentVolumes in this cluster. Read only during a deletion.
         readiness_errors: The reply of /readyz for each unready MDS pod.
@@ -210,8 +215,8 @@ class ObservedCluster(ObservedResource):
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
     """
 
-    objects: Mapping[tuple[str, str], Manifest]
-    pods: Sequence[Manifest] = ()
+    objects: OwnedObjects
+    pods: Sequence[Pod] = ()
     nodes: Sequence[Node] = ()
     mds_view: MdsView = NO_MDS
     persistent_volumes: tuple[str, ...] = ()
@@ -224,30 +229,31 @@ class ObservedCluster(ObservedResource):
     filesystems: tuple[FilesystemView, ...] = ()
     etcd: EtcdView = NO_ETCD
 
+    @cached_property
+    def status(self) -> ClusterStatus:
+        """The status that the previous reconcile has stored."""
+        return read_status(ClusterStatus, self.resource.status)
+
     @property
     def created(self) -> datetime:
-        return parse_time(self.resource["metadata"].get("creationTimestamp") or "1970-01-01T00:00:00Z")
+        return parse_time(self.resource.metadata.creation_timestamp or "1970-01-01T00:00:00Z")
 
-    def get(self, kind: str, name: str) -> Manifest | None:
-        return self.objects.get((kind, name))
+    def get(self, kind: type[K], name: str) -> K | None:
+        return self.objects.get(kind, name)
 
-    def workloads(self, component: str) -> list[Manifest]:
-        return [
-            item
-            for (kind, _), item in sorted(self.objects.items())
-            if kind == "StatefulSet" and component_of(item) == component
-        ]
+    def workloads(self, component: str) -> list[StatefulSet]:
+        return [item for item in self.objects.of_kind(StatefulSet) if component_of(item) == component]
 
     def existing(self, component: str) -> list[ExistingDaemon]:
         """Return the chunkservers or metaservers that have a StatefulSet."""
         found = []
         for item in self.workloads(component):
-            annotations = item["metadata"].get("annotations") or {}
+            annotations = item.metadata.annotations
             node = annotations.get(names.ANNOTATION_NODE, "")
-            pool = item["metadata"]["labels"].get(names.LABEL_POOL) or _default_pool(component)
+            pool = item.metadata.labels.get(names.LABEL_POOL) or _default_pool(component)
             found.append(
                 ExistingDaemon(
-                    item["metadata"]["name"],
+                    item.name,
                     node,
                     annotations.get(names.ANNOTATION_PATH, ""),
                     annotations.get(names.ANNOTATION_ZONE, ""),
@@ -264,45 +270,46 @@ class ObservedCluster(ObservedResource):
         The token contains the resource's UID, which changes if the resource is restored from a backup.
         """
         for item in self.workloads("etcd"):
-            for container in item["spec"]["template"]["spec"]["containers"]:
-                for flag in container.get("command") or ():
+            for container in item.spec.template.spec.containers:
+                for flag in container.command:
                     if flag.startswith(f"--{ETCD_TOKEN_FLAG}="):
-                        return str(flag.partition("=")[2])
+                        return flag.partition("=")[2]
         return ""
 
     @property
     def ever_ran(self) -> bool:
         """Whether the cluster has or had daemons, and so may have data on the nodes that it must keep using."""
-        return bool(self.cluster_id) or any(kind == "StatefulSet" for kind, _ in self.objects)
+        return bool(self.cluster_id or self.objects.of_kind(StatefulSet))
 
     def recorded_in_status(self, component: str) -> list[ExistingDaemon]:
         """Return the chunkservers or metaservers that the status lists.
 
         The result is empty for a cluster that never ran, because its status lists only requested disks.
         """
-        if not self.status.get("clusterId"):
+        if not self.status.cluster_id:
             return []
+        disks = self.status.disks if component == "chunkserver" else self.status.metaservers
         return [
             ExistingDaemon(
-                item["name"],
-                item["node"],
-                item["path"],
-                item.get("zone", ""),
-                item.get("server", ""),
-                item.get("targetZone", ""),
-                item.get("pool") or _default_pool(component),
+                name=disk.name,
+                node=disk.node,
+                path=disk.path,
+                zone=disk.zone,
+                server=disk.server,
+                target_zone=disk.target_zone,
+                pool=disk.pool or _default_pool(component),
             )
-            for item in self.status.get("disks" if component == "chunkserver" else "metaservers") or []
+            for disk in disks
         ]
 
     def etcd_nodes(self) -> dict[str, str]:
         """Return the node that holds each etcd member's data, according to its StatefulSet."""
-        notes = {item["metadata"]["name"]: item["metadata"].get("annotations") or {} for item in self.workloads("etcd")}
-        return {name: each[names.ANNOTATION_NODE] for name, each in notes.items() if each.get(names.ANNOTATION_NODE)}
+        return {item.name: node for item in self.workloads("etcd") if (node := data_node(item))}
 
     def configuration(self, daemon: str, component: str) -> dict[str, Any]:
         """Return the daemon's configuration from its ConfigMap, or an empty dict if it is missing or malformed."""
-        text = ((self.get("ConfigMap", daemon) or {}).get("data") or {}).get(f"{component}.yaml", "")
+        config_map = self.get(ConfigMap, daemon)
+        text = config_map.data.get(f"{component}.yaml", "") if config_map else ""
         try:
             config = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         except yaml.YAMLError:
@@ -316,9 +323,11 @@ class ObservedCluster(ObservedResource):
         Once the pool exists, the ID in the status is final. Until then the latest ID from the MDS wins, because etcd
         may start empty on the wrong nodes before it is pointed to its data.
         """
-        first = str(self.status.get("clusterId") or "")
-        now = self.mds_view.cluster_id
-        return first or now if self.status.get("poolCreated") else now or first
+        recorded = self.status.cluster_id
+        reported = self.mds_view.cluster_id
+        if self.status.pool_created:
+            return recorded or reported
+        return reported or recorded
 
     @property
     def cluster_id_mismatch(self) -> str:
@@ -342,25 +351,23 @@ class ObservedCluster(ObservedResource):
         first = {names.store_volume(item.name) for item in self.filesystems}
         return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
 
-    def stranded_pods(self, component: str) -> list[Manifest]:
+    def stranded_pods(self, component: str) -> list[Pod]:
         """Return the pods of a component that cannot finish terminating, because their node is not ready."""
         failed = {node.name for node in self.nodes if not node.ready}
         return [
             pod
             for pod in self.pods
-            if component_of(pod) == component
-            and pod["metadata"].get("deletionTimestamp")
-            and (pod.get("spec") or {}).get("nodeName") in failed
+            if component_of(pod) == component and pod.is_deleting and pod.spec.node_name in failed
         ]
 
-    def pods_of(self, daemon: str) -> list[Manifest]:
+    def pods_of(self, daemon: str) -> list[Pod]:
         return self._pods_by_daemon.get(daemon, [])
 
     @cached_property
-    def _pods_by_daemon(self) -> dict[str, list[Manifest]]:
-        found: dict[str, list[Manifest]] = {}
+    def _pods_by_daemon(self) -> dict[str, list[Pod]]:
+        found: dict[str, list[Pod]] = {}
         for pod in self.pods:
-            found.setdefault((pod["metadata"].get("labels") or {}).get(names.LABEL_DAEMON, ""), []).append(pod)
+            found.setdefault(pod.metadata.labels.get(names.LABEL_DAEMON, ""), []).append(pod)
         return found
 
     def view_of(self, daemon: str) -> ChunkserverView | None:
@@ -368,7 +375,7 @@ class ObservedCluster(ObservedResource):
 
         A pod that has not registered yet may have the address of a dead daemon. Use `daemon_ids` for a reliable match.
         """
-        hosts = ((pod.get("status") or {}).get("podIP", "") for pod in self.pods_of(daemon))
+        hosts = (pod.status.pod_ip for pod in self.pods_of(daemon))
         return next((self._views_by_host[host] for host in hosts if host in self._views_by_host), None)
 
     @cached_property
@@ -387,26 +394,25 @@ class ObservedCluster(ObservedResource):
     def nodes_by_name(self) -> dict[str, Node]:
         return {node.name: node for node in self.nodes}
 
-    def unknown_state_reason(self, pods: Sequence[Manifest], now: datetime) -> str:
+    def unknown_state_reason(self, pods: Sequence[Pod], now: datetime) -> str:
         """Return why it is unknown whether any of these pods is running, or "" if the state of at least one is known.
 
         Kubernetes marks all pods of an unreachable node as not ready, until some seconds after the node returns. The
         container statuses keep what the node last reported.
         """
-        why = ""
+        reason = ""
         for pod in pods:
-            name = pod["metadata"]["name"]
-            on = (pod.get("spec") or {}).get("nodeName")
-            node = self.nodes_by_name.get(str(on))
-            if not on or ready_since(pod):
+            node_name = pod.spec.node_name
+            if not node_name or ready_since(pod):
                 return ""
+            node = self.nodes_by_name.get(node_name)
             if node is None or not node.ready:
-                why = f"node {on} is not ready, so it is unknown whether {name} is running"
+                reason = f"node {node_name} is not ready, so it is unknown whether {pod.name} is running"
             elif node.ready_since and now - node.ready_since < NODE_RECOVERY_GRACE and containers_ready(pod):
-                why = f"node {on} has not yet reported whether {name} is running"
+                reason = f"node {node_name} has not yet reported whether {pod.name} is running"
             else:
                 return ""
-        return why
+        return reason
 
 
 def _default_pool(component: str) -> str:
@@ -418,114 +424,110 @@ def parse_time(text: str) -> datetime:
     return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
 
-def component_of(item: Manifest) -> str:
-    return str((item["metadata"].get("labels") or {}).get(names.LABEL_COMPONENT, ""))
+def component_of(item: KubeObject) -> str:
+    return item.metadata.labels.get(names.LABEL_COMPONENT, "")
 
 
-def is_local(item: Manifest) -> bool:
+def is_local(item: Pod | StatefulSet) -> bool:
     """Return whether a pod or StatefulSet is that of a chunkserver in a local pool."""
-    return names.LABEL_LOCAL in (item["metadata"].get("labels") or {})
+    return names.LABEL_LOCAL in item.metadata.labels
 
 
-def host_path(workload: Manifest) -> tuple[str, str] | None:
+def host_path(workload: StatefulSet) -> tuple[str, str] | None:
     """Return the node and the directory or device of a daemon's data, or None if it has no data on a node."""
-    annotations = workload["metadata"].get("annotations") or {}
-    node = annotations.get(names.ANNOTATION_NODE, "")
-    path = annotations.get(names.ANNOTATION_PATH, "")
+    node = data_node(workload)
+    path = workload.metadata.annotations.get(names.ANNOTATION_PATH, "")
     # etcd members have no path annotation.
     if node and not path:
-        volumes = ((workload["spec"].get("template") or {}).get("spec") or {}).get("volumes") or []
-        path = next((item["hostPath"]["path"] for item in volumes if item["name"] == "data" and "hostPath" in item), "")
+        volumes = workload.spec.template.spec.volumes
+        path = next((volume.host_path.path for volume in volumes if volume.name == "data" and volume.host_path), "")
     return (node, path) if node and path else None
 
 
-def claim_spec(workload: Manifest | None) -> dict[str, Any] | None:
-    """Return the spec in a StatefulSet's volume claim template, or None if it has no such template."""
-    templates = ((workload or {}).get("spec") or {}).get("volumeClaimTemplates")
-    return dict(templates[0]["spec"]) if templates else None
+def data_node(workload: StatefulSet | None) -> str:
+    """Return the node that holds a daemon's data, or "" if the data is on a PVC or there is no StatefulSet."""
+    return workload.metadata.annotations.get(names.ANNOTATION_NODE, "") if workload else ""
 
 
-def ready_replicas(workload: Manifest | None) -> int:
+def ready_replicas(workload: Workload | None) -> int:
     """Return the workload's `readyReplicas`, which does not yet reflect a change that its controller has not seen."""
-    return int(((workload or {}).get("status") or {}).get("readyReplicas") or 0)
+    return workload.status.ready_replicas if workload else 0
 
 
-def is_rolled_out(workload: Manifest) -> bool:
+def _has_current_status(workload: Workload) -> bool:
+    """Return whether the workload's controller has seen its latest spec."""
+    return workload.status.observed_generation >= workload.metadata.generation
+
+
+def is_rolled_out(workload: Workload) -> bool:
     """Return whether all pods of the workload are ready and use its latest template."""
-    status = workload.get("status") or {}
-    desired = int((workload.get("spec") or {}).get("replicas", 1))
+    status = workload.status
     return (
-        int(status.get("observedGeneration") or 0) >= int(workload["metadata"].get("generation") or 0)
-        and int(status.get("updatedReplicas") or 0) == desired
-        and int(status.get("readyReplicas") or 0) == desired
-        and status.get("currentRevision") == status.get("updateRevision")
+        _has_current_status(workload)
+        and status.updated_replicas == workload.spec.replicas
+        and status.ready_replicas == workload.spec.replicas
+        and status.current_revision == status.update_revision
     )
 
 
-def is_restarting(workload: Manifest) -> bool:
+def is_restarting(workload: Workload) -> bool:
     """Return whether the workload is rolling out a new template, as opposed to merely being down."""
-    status = workload.get("status") or {}
-    return bool(status.get("currentRevision")) and (
-        status.get("currentRevision") != status.get("updateRevision")
-        or int(status.get("observedGeneration") or 0) < int(workload["metadata"].get("generation") or 0)
-    )
+    status = workload.status
+    if not status.current_revision:
+        return False
+    return status.current_revision != status.update_revision or not _has_current_status(workload)
 
 
-def is_stuck_on_old_revision(pod: Manifest, workload: Manifest) -> bool:
+def is_stuck_on_old_revision(pod: Pod, workload: Workload) -> bool:
     """Return whether the pod is not ready and does not use the workload's latest template."""
-    status = workload.get("status") or {}
-    metadata = pod["metadata"]
-    revision = (metadata.get("labels") or {}).get("controller-revision-hash")
-    return (
-        int(status.get("observedGeneration") or 0) >= int(workload["metadata"].get("generation") or 0)
-        and bool(revision and status.get("updateRevision"))
-        and revision != status["updateRevision"]
-        and not metadata.get("deletionTimestamp")
-        and ready_since(pod) is None
-    )
+    revision = pod.metadata.labels.get("controller-revision-hash")
+    latest = workload.status.update_revision
+    if not revision or not latest or not _has_current_status(workload):
+        return False
+    return revision != latest and not pod.is_deleting and ready_since(pod) is None
 
 
-def ready_since(item: Manifest) -> datetime | None:
+def ready_since(item: Pod | core.Node) -> datetime | None:
     """Return when the pod or node became ready, or None if it is not ready."""
-    for condition in (item.get("status") or {}).get("conditions") or []:
-        if (
-            condition.get("type") == "Ready"
-            and condition.get("status") == "True"
-            and condition.get("lastTransitionTime")
-        ):
-            return parse_time(str(condition["lastTransitionTime"]))
-    return None
+    condition = find_condition(item.status.conditions, "Ready")
+    if condition is None or condition.status != "True" or not condition.last_transition_time:
+        return None
+    return parse_time(condition.last_transition_time)
 
 
-def is_up(pod: Manifest) -> bool:
+def is_up(pod: Pod) -> bool:
     """Return whether the pod is ready and not terminating."""
-    return ready_since(pod) is not None and not pod["metadata"].get("deletionTimestamp")
+    return ready_since(pod) is not None and not pod.is_deleting
 
 
-def containers_ready(pod: Manifest) -> bool:
+def containers_ready(pod: Pod) -> bool:
     """Return whether the pod's containers were ready when its node last reported."""
-    conditions = (pod.get("status") or {}).get("conditions") or []
-    return any(item.get("type") == "ContainersReady" and item.get("status") == "True" for item in conditions)
+    return is_true(pod.status.conditions, "ContainersReady")
 
 
-def pod_failure(pod: Manifest) -> str:
+def pod_failure(pod: Pod) -> str:
     """Return why a pod is failing, as reported by the daemon, the kubelet or the scheduler, or "" if unknown."""
-    status = pod.get("status") or {}
-    for container in [*(status.get("initContainerStatuses") or []), *(status.get("containerStatuses") or [])]:
-        state = container.get("state") or {}
-        ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
-        waiting = state.get("waiting") or {}
-        # The log of a container that a signal killed does not show the cause.
-        killed = int(ended.get("exitCode") or 0) > 128
-        message = "" if killed else extract_exit_cause(str(ended.get("message") or ""))
-        if message and not container.get("ready"):
-            return message
-        if ended and ended.get("exitCode") and not container.get("ready"):
-            return f"container {container['name']} exited with {ended.get('reason', 'Error')} {ended['exitCode']}"
-        if waiting.get("reason") not in (None, "ContainerCreating", "PodInitializing"):
-            text = str(waiting.get("message") or "")
-            return f"container {container['name']}: {waiting['reason']}{': ' + text if text else ''}"
-    for condition in status.get("conditions") or []:
-        if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
-            return f"not scheduled: {condition.get('message', condition.get('reason', ''))}"
+    for container in (*pod.status.init_container_statuses, *pod.status.container_statuses):
+        if failure := _container_failure(container):
+            return failure
+    scheduled = find_condition(pod.status.conditions, "PodScheduled")
+    if scheduled is not None and scheduled.status == "False":
+        return f"not scheduled: {scheduled.message or scheduled.reason}"
     return ""
+
+
+def _container_failure(container: ContainerStatus) -> str:
+    """Return why a container has exited or cannot start, or "" if it is ready or is starting normally."""
+    ended = container.state.terminated or container.last_state.terminated
+    if ended is not None and not container.ready:
+        # The log of a container that a signal killed does not show the cause.
+        was_killed = ended.exit_code > 128
+        if not was_killed and (cause := extract_exit_cause(ended.message)):
+            return cause
+        if ended.exit_code:
+            return f"container {container.name} exited with {ended.reason or 'Error'} {ended.exit_code}"
+    waiting = container.state.waiting
+    if waiting is None or waiting.reason in ("", "ContainerCreating", "PodInitializing"):
+        return ""
+    details = f": {waiting.message}" if waiting.message else ""
+    return f"container {container.name}: {waiting.reason}{details}"

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from curve_kube.objects.core import Taint
 from curve_operator import names
 from curve_operator.api.cluster_spec import ChunkserverClaimSet, Pool, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
@@ -23,7 +24,7 @@ class Node:
 
     name: str
     labels: Mapping[str, str]
-    taints: tuple[Mapping[str, Any], ...] = ()
+    taints: tuple[Taint, ...] = ()
     unschedulable: bool = False
     ready: bool = True
     ready_since: datetime | None = None
@@ -320,19 +321,19 @@ def _requests(settings: ClusterSettings, nodes: Sequence[Node], in_use: set[str]
 def tolerates_taints(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the tolerations allow a pod to be scheduled despite the node's taints."""
     return all(
-        taint.get("effect") == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
+        taint.effect == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
         for taint in node.taints
     )
 
 
-def _matches(taint: Mapping[str, Any], toleration: Mapping[str, Any]) -> bool:
-    if toleration.get("effect") and toleration["effect"] != taint.get("effect"):
+def _matches(taint: Taint, toleration: Mapping[str, Any]) -> bool:
+    if toleration.get("effect") and toleration["effect"] != taint.effect:
         return False
     if not toleration.get("key"):
         return toleration.get("operator") == "Exists"
-    if toleration["key"] != taint.get("key"):
+    if toleration["key"] != taint.key:
         return False
-    return toleration.get("operator") == "Exists" or toleration.get("value", "") == taint.get("value", "")
+    return toleration.get("operator") == "Exists" or toleration.get("value", "") == taint.value
 
 
 def zones_of(

@@ -13,11 +13,10 @@ from typing import Any
 import jinja2
 import yaml
 
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.settings import ClusterSettings, PodOptions
-
-Manifest = dict[str, Any]
 
 # Use the C parser if available. It is ten times faster, which matters with hundreds of disks.
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)

@@ -6,13 +6,14 @@ The scheduler prefers separate nodes for them, but never moves a running pod.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any
 
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import Manifest, ObservedCluster, component_of, is_up, parse_time, ready_since
+from curve_operator.model.observed import ObservedCluster, component_of, is_up, parse_time, ready_since
 from curve_operator.model.placement import Node, tolerates_taints
 from curve_operator.model.settings import ClusterSettings, PodOptions
 
@@ -35,40 +36,39 @@ def plan_mds_spread(
     The leader is never deleted, and nothing is deleted unless all pods are ready.
     """
     pods = [pod for pod in observed.pods if component_of(pod) == "mds"]
-    on = Counter((pod.get("spec") or {}).get("nodeName") for pod in pods)
+    pods_per_node = Counter(pod.spec.node_name for pod in pods)
     allowed = (node for node in observed.nodes if not settings.nodes or node.name in settings.nodes)
-    free = [node for node in allowed if node.name not in on and can_schedule(node, settings.mds.pods)]
+    free = [node for node in allowed if node.name not in pods_per_node and can_schedule(node, settings.mds.pods)]
     if not free:
         return False
-    available_since = latest_arrival(free, observed.objects.values(), now)
+    available_since = latest_arrival(free, observed.objects, now)
     movable = []
     for pod in pods:
-        metadata = pod["metadata"]
-        node = (pod.get("spec") or {}).get("nodeName")
-        crowded = node and on[node] > 1 and metadata["name"] != observed.mds.leader
-        if crowded and may_move(metadata, settings.mds.pods, available_since, now):
-            movable.append(metadata)
+        node = pod.spec.node_name
+        crowded = node and pods_per_node[node] > 1 and pod.name != observed.mds.leader
+        if crowded and may_move(pod, settings.mds.pods, available_since, now):
+            movable.append(pod)
     steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= MOVE_INTERVAL for pod in pods) == settings.mds.count
     if movable and may_act and steady and observed.mds.leader:
-        name = movable[0]["name"]
-        why = f"{name} shares its node with another MDS, and {free[0].name} is free"
-        plan.add(Delete("v1", "Pod", name, why, movable[0].get("resourceVersion", "")))
+        pod = movable[0]
+        why = f"{pod.name} shares its node with another MDS, and {free[0].name} is free"
+        plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
     return bool(movable)
 
 
-def may_move(metadata: Mapping[str, Any], pods: PodOptions, available_since: datetime | None, now: datetime) -> bool:
+def may_move(pod: Pod, pods: PodOptions, available_since: datetime | None, now: datetime) -> bool:
     """Return whether deleting a pod that shares its node is likely to get its replacement onto a free node.
 
     `available_since` is when the most recent free node became available; see `latest_arrival`.
     """
-    created = parse_time(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
+    created = parse_time(pod.metadata.creation_timestamp) if pod.metadata.creation_timestamp else now
     # With a node affinity, only the scheduler knows whether the free node qualifies, so do not retry.
     return bool(available_since and created < available_since) or (
         now - created > RETRY_INTERVAL and not pods.node_affinity
     )
 
 
-def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: datetime) -> datetime | None:
+def latest_arrival(nodes: Sequence[Node], daemons: Iterable[KubeObject], now: datetime) -> datetime | None:
     """Estimate when the last of these nodes became available for pods: it became ready or received a daemon.
 
     Kubernetes does not record when a cordon or taint was removed, so a new daemon serves as evidence of that.
@@ -76,11 +76,9 @@ def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: date
     times = [node.ready_since for node in nodes]
     node_names = {node.name for node in nodes}
     for item in daemons:
-        metadata = item["metadata"]
-        if (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE) in node_names and metadata.get(
-            "creationTimestamp"
-        ):
-            times.append(parse_time(metadata["creationTimestamp"]))
+        metadata = item.metadata
+        if metadata.annotations.get(names.ANNOTATION_NODE) in node_names and metadata.creation_timestamp:
+            times.append(parse_time(metadata.creation_timestamp))
     return max((time for time in times if time and time <= now), default=None)
 
 

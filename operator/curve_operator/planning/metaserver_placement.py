@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.model.daemon_ids import status_entries
 from curve_operator.model.observed import ObservedCluster
@@ -44,7 +45,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     locations = _listed_locations(desired, known) if desired.nodes else _chunkserver_locations(layout)
     allowed = set(desired.nodes) or {location.node for location in locations}
     own = {location.node: location.zone for location in locations if location.server == location.node}
-    released = set(observed.status.get("metaserversReleased") or ())
+    released = set(observed.status.metaservers_released)
     held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
     selector = desired.pods.node_selector.items()
     locations = [
@@ -101,11 +102,14 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
     joins = {item.name: item.target_zone for item in remembered}
 
     def rank(slot: Slot) -> tuple[bool, bool, str, str, str]:
-        metadata = (observed.get("StatefulSet", slot.name) or {}).get("metadata") or {}
-        drained = (metadata.get("annotations") or {}).get(names.ANNOTATION_DRAINED)
-        leaves = bool(drained if metadata else before[slot.name].get("removedAt"))
+        if workload := observed.get(StatefulSet, slot.name):
+            leaves = bool(workload.metadata.annotations.get(names.ANNOTATION_DRAINED))
+            created = workload.metadata.creation_timestamp
+        else:
+            leaves = bool(before[slot.name].removed_at)
+            created = ""
         unavailable = slot.node not in known or not known[slot.node].ready
-        return leaves, unavailable, metadata.get("creationTimestamp", ""), slot.node, slot.disk.path
+        return leaves, unavailable, created, slot.node, slot.disk.path
 
     found = []
     for item in {item.name: item for item in (*remembered, *observed.existing("metaserver"))}.values():

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Container, Sequence
 
+from curve_kube.objects.catalog import kind_of
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import Workload
 from curve_operator import names
 from curve_operator.kube.drift import first_difference
 from curve_operator.model.actions import Apply, Delete, Plan
@@ -15,34 +18,30 @@ from curve_operator.model.observed import (
     is_stuck_on_old_revision,
     ready_replicas,
 )
+from curve_operator.model.owned_objects import OwnedObjects
 
-Manifest = Mapping[str, Any]
 
-
-def plan_objects(plan: Plan, desired: Sequence[dict[str, Any]], live: Callable[[str, str], Manifest | None]) -> None:
-    """Plan the creation or repair of objects that can be updated at any time.
-
-    `live` returns the live object for a kind and name.
-    """
+def plan_objects(plan: Plan, desired: Sequence[Manifest], live: OwnedObjects) -> None:
+    """Plan the creation or repair of objects that can be updated at any time."""
     for manifest in desired:
         kind = manifest["kind"]
         name = manifest["metadata"]["name"]
-        present = live(kind, name)
+        present = live.get(kind_of(manifest), name)
         if present is None:
             plan.add(Apply(manifest, f"{kind} {name} does not exist yet"))
-        elif field := first_difference(manifest, present):
+        elif field := first_difference(manifest, live.manifest_of(present)):
             plan.add(Apply(manifest, f"{kind} {name}: {field} differs from the desired state"))
 
 
 def plan_rollout(
     plan: Plan,
     component: str,
-    desired: Sequence[dict[str, Any]],
-    live: Callable[[str], Manifest | None],
+    desired: Sequence[Manifest],
+    live: OwnedObjects,
     *,
     gate: str,
     creation_blocker: str = "",
-    pods: Callable[[str], Sequence[Manifest]] = lambda name: (),
+    pods: Callable[[str], Sequence[Pod]] = lambda name: (),
     unknown_state: Callable[[str], str] = lambda name: "",
     serving: Container[str] = (),
 ) -> bool:
@@ -55,7 +54,7 @@ def plan_rollout(
         plan: The plan to add to.
         component: The noun for the daemons in messages.
         desired: The desired workloads.
-        live: Returns the live workload with a name.
+        live: The objects that exist.
         gate: Why no healthy daemon may be restarted now. If empty, one failure domain may be.
         creation_blocker: Why new workloads must not be created yet, or "".
         pods: Returns the pods of a StatefulSet with ordered pod management. Kubernetes replaces such a pod only when it
@@ -67,13 +66,13 @@ def plan_rollout(
     Returns:
         True if every workload is up to date and ready.
     """
-    changed: list[tuple[dict[str, Any], Manifest]] = []
+    changed: list[tuple[Manifest, Workload]] = []
     busy: list[str] = []
     done = True
     for manifest in desired:
         name = manifest["metadata"]["name"]
-        present = live(name)
-        if present is None:
+        present = live.get(kind_of(manifest), name)
+        if not isinstance(present, Workload):
             done = False
             if creation_blocker:
                 plan.wait_for(creation_blocker)
@@ -81,10 +80,10 @@ def plan_rollout(
                 plan.add(Apply(manifest, f"{name} does not exist yet"))
                 busy.append(name)
             continue
-        if template_hash(present) != template_hash(manifest):
+        if not has_same_template(present, manifest):
             changed.append((manifest, present))
             continue
-        field = first_difference(manifest, present)
+        field = first_difference(manifest, live.manifest_of(present))
         if field:
             plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
         if not is_rolled_out(present):
@@ -93,9 +92,8 @@ def plan_rollout(
             busy.append(name)
             for pod in pods(name):
                 if is_stuck_on_old_revision(pod, present) and not unknown_state(name):
-                    metadata = pod["metadata"]
-                    why = f"{metadata['name']} is not ready and has an outdated pod template"
-                    plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
+                    why = f"{pod.name} is not ready and has an outdated pod template"
+                    plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
     if not changed:
         return done
     plan.updating = True
@@ -126,8 +124,10 @@ def plan_rollout(
     return False
 
 
-def template_hash(manifest: Manifest) -> str:
-    return str((manifest["metadata"].get("annotations") or {}).get(names.ANNOTATION_TEMPLATE, ""))
+def has_same_template(live: Workload, desired: Manifest) -> bool:
+    """Return whether a live workload has the desired pod template, so that applying the manifest restarts no pod."""
+    desired_hash: str = desired["metadata"].get("annotations", {}).get(names.ANNOTATION_TEMPLATE, "")
+    return live.metadata.annotations.get(names.ANNOTATION_TEMPLATE, "") == desired_hash
 
 
 def _failure_domain(manifest: Manifest) -> str:

@@ -11,6 +11,9 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from curve_kube.objects.core import ConfigMap
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, DeletePool, Plan, SetAdminState
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_entries
@@ -18,7 +21,6 @@ from curve_operator.model.observed import (
     ChunkserverView,
     ObservedCluster,
     PoolView,
-    claim_spec,
     parse_time,
     ready_replicas,
 )
@@ -85,7 +87,7 @@ def mds_untrusted_reason(observed: ObservedCluster) -> str:
     if not mds.known:
         return f"the MDS is unreachable ({mds.error})"
     # An MDS without a pool may be running on an etcd that started empty.
-    if not (mds.pools and status.get("poolCreated") and mds.cluster_id and mds.cluster_id == status.get("clusterId")):
+    if not (mds.pools and status.pool_created and mds.cluster_id and mds.cluster_id == status.cluster_id):
         return "the cluster's pool must be created first"
     return ""
 
@@ -129,7 +131,7 @@ class _ScaleInPlanner:
                 # Nothing can rebuild the replicas of a local disk. It must come back, or its pool must be abandoned.
                 if view is None or (is_local_pool(view.pool) and view.copysets):
                     continue
-                if not view.serving and self._observed.get("StatefulSet", name):
+                if not view.serving and self._observed.get(StatefulSet, name):
                     self._empty(name, view, f"the disk of {name} has been replaced")
 
     def release(self, item: ExistingDaemon) -> bool:
@@ -138,7 +140,7 @@ class _ScaleInPlanner:
         The data stays on a node's disk. A PVC is deleted, but only if the MDS has retired its daemon.
         """
         identity = self._identity(item.name)
-        workload = self._observed.get("StatefulSet", item.name)
+        workload = self._observed.get(StatefulSet, item.name)
         assert workload is not None
         if identity.replaces:
             return False
@@ -154,16 +156,16 @@ class _ScaleInPlanner:
         if any(each.draining and each.id in self._own_drains[item.name] for each in self._views.values()):
             # The StatefulSet's annotation is still needed to cancel that drain.
             return False
-        if claim_spec(workload):
+        if workload.spec.volume_claim_templates:
             if identity.id in self._observed.mds.retired:
                 # Kubernetes keeps the PVC until the pod is gone.
-                self._plan.add(Delete("v1", "PersistentVolumeClaim", names.data_claim(item.name), why))
+                self._plan.add(Delete(PersistentVolumeClaim, names.data_claim(item.name), why))
             else:
                 why += ". The PVC is kept: delete it if it holds no data"
         # Delete the StatefulSet last, because it is how the next reconcile finds unfinished work.
-        if self._observed.get("ConfigMap", item.name):
-            self._plan.add(Delete("v1", "ConfigMap", item.name, why))
-        self._plan.add(Delete("apps/v1", "StatefulSet", item.name, why))
+        if self._observed.get(ConfigMap, item.name):
+            self._plan.add(Delete(ConfigMap, item.name, why))
+        self._plan.add(Delete(StatefulSet, item.name, why))
         self._plan.removal_messages[item.name] = f"released because {why}"
         self._plan.released.add(item.name)
         return True
@@ -242,7 +244,7 @@ class _ScaleInPlanner:
                 return f"spec names the node {missing[0]}, which does not exist: correct that first"
             if self._shortages[item.pool]:
                 return self._shortages[item.pool]
-        since = self._recorded.get(item.name, {}).get("removedAt")
+        since = self._recorded[item.name].removed_at if item.name in self._recorded else ""
         if item.name not in self._disks.drain_immediately and (
             not since or self._now - parse_time(since) < GRACE_PERIOD
         ):
@@ -315,8 +317,8 @@ class _ScaleInPlanner:
 
     def _recorded_drains(self, name: str) -> set[int]:
         """Return the IDs that the operator has recorded as draining on this StatefulSet."""
-        metadata = (self._observed.get("StatefulSet", name) or {}).get("metadata") or {}
-        text = (metadata.get("annotations") or {}).get(names.ANNOTATION_DRAINED, "")
+        workload = self._observed.get(StatefulSet, name)
+        text = workload.metadata.annotations.get(names.ANNOTATION_DRAINED, "") if workload else ""
         return {int(word) for word in text.split(",") if word.isdecimal()}
 
 

@@ -79,7 +79,8 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
     """
     mds = observed.mds
     pool = mds.pool(desired.name)
-    if mds.known and pool is None and not observed.status.get("metaPoolCreated" if desired.meta else "poolCreated"):
+    was_created = observed.status.meta_pool_created if desired.meta else observed.status.pool_created
+    if mds.known and pool is None and not was_created:
         return None
     if doubt := mds_untrusted_reason(observed):
         return SpreadProgress(WAITING, doubt)

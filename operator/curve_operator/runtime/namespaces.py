@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Lease
+from curve_kube.objects.custom import CurveCluster
 from curve_operator import names
-from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import UNMANAGED_CLUSTERS
 from curve_operator.runtime.ownership import EVENT_REPEAT_SECONDS, operator_of
 from curve_operator.status.events import EventText
@@ -36,7 +37,7 @@ async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> 
     refusal = None
     for namespace in namespaces:
         try:
-            await kube.list_custom(names.KIND, namespace)
+            await kube.list_all(CurveCluster, namespace, missing_ok=True)
             found.append(namespace)
         except PermissionDenied as error:
             refusal = error
@@ -45,17 +46,17 @@ async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> 
     return tuple(found)
 
 
-def unmanaged_clusters(clusters: Sequence[Mapping[str, Any]], operator_id: str, watched: Sequence[str]) -> list[str]:
+def unmanaged_clusters(clusters: Sequence[CurveCluster], operator_id: str, watched: Sequence[str]) -> list[str]:
     """Return the namespace/name of each cluster that has been left without an operator.
 
     These are the clusters outside the `watched` namespaces that this operator has managed.
     """
     return [
-        f"{metadata['namespace']}/{metadata['name']}"
-        for item in clusters
-        if (metadata := item["metadata"])["namespace"] not in watched
-        and operator_of(item) == operator_id
-        and names.FINALIZER in (metadata.get("finalizers") or ())
+        f"{cluster.namespace}/{cluster.name}"
+        for cluster in clusters
+        if cluster.namespace not in watched
+        and operator_of(cluster) == operator_id
+        and names.FINALIZER in cluster.metadata.finalizers
     ]
 
 
@@ -65,7 +66,7 @@ async def monitor_namespaces(
     """Warn periodically about unmanaged clusters, and return when the set of accessible namespaces changes.
 
     Args:
-        publisher: Writes events on Leases.
+        publisher: Writes the warnings as events on the Lease.
         operator_id: The namespace/name of this operator's Lease.
         namespaces: The configured namespaces.
         watched: Those that were accessible at startup.
@@ -83,7 +84,7 @@ async def monitor_namespaces(
         if await accessible_namespaces(kube, namespaces) != tuple(watched):
             log.info("the set of accessible namespaces has changed; restarting")
             raise StopRepeating
-        clusters = await kube.list_custom(names.KIND)
+        clusters = await kube.list_all(CurveCluster, missing_ok=True)
         unmanaged = unmanaged_clusters(clusters, operator_id, watched)
         UNMANAGED_CLUSTERS.set(len(unmanaged))
         if unmanaged and (
@@ -94,7 +95,7 @@ async def monitor_namespaces(
                 "certificates are not renewed. Add their namespaces to the Helm value operator.watchNamespaces"
             )
             log.warning(text)
-            if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
+            if lease := await kube.get(Lease, name, namespace):
                 await publisher.emit_event(lease, EventText("Warning", "UnmanagedClusters", text))
             last_warning = (unmanaged, publisher.wall())
 

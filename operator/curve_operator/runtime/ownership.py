@@ -7,10 +7,9 @@ returned.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource
 from curve_operator import names
 from curve_operator.kube.work_queue import (
     REQUEUE_CHANGED,
@@ -27,12 +26,12 @@ EVENT_REPEAT_SECONDS = 1800.0
 """Seconds between repetitions of the same warning event. Kubernetes keeps an event for one hour."""
 
 
-def operator_of(resource: Mapping[str, Any]) -> str:
+def operator_of(resource: CustomResource) -> str:
     """Return the operator installation that manages a resource, as the namespace/name of that operator's Lease.
 
     Return "" if the resource has no such annotation, because no operator has reconciled it yet.
     """
-    return str((resource["metadata"].get("annotations") or {}).get(names.ANNOTATION_OPERATOR, ""))
+    return resource.metadata.annotations.get(names.ANNOTATION_OPERATOR, "")
 
 
 @dataclass
@@ -44,6 +43,7 @@ class Ownership:
     """
 
     publisher: StatusPublisher
+    kind: type[CustomResource]
     operator_id: str
     run: ReconcileFunction
     _last_warned: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -54,14 +54,14 @@ class Ownership:
         A resource without an operator is first annotated with this operator's name.
         """
         kube = self.publisher.kube
-        resource = await kube.get(names.API, self.publisher.kind, name, namespace)
+        resource = await kube.get(self.kind, name, namespace)
         if resource is None:
             self._last_warned.pop((namespace, name), None)
             return await self.run(namespace, name)
         deciding = resource
         # A file system follows its cluster, because its object servers run the cluster's image.
-        if self.publisher.kind == names.FILESYSTEM_KIND:
-            deciding = await kube.get(names.API, names.KIND, resource["spec"]["clusterName"], namespace) or resource
+        if isinstance(resource, CurveFilesystem):
+            deciding = await kube.get(CurveCluster, resource.cluster_name, namespace) or resource
         owner = operator_of(deciding)
         if owner == self.operator_id:
             return await self.run(namespace, name)
@@ -71,21 +71,17 @@ class Ownership:
             if deciding is resource:
                 await self._warn_other_owner(resource, owner)
             return ReconcileResult(REQUEUE_IDLE)
-        metadata = deciding["metadata"]
-        mark = {
-            "annotations": {names.ANNOTATION_OPERATOR: self.operator_id},
-            "resourceVersion": metadata["resourceVersion"],
-        }
+        mark = {"metadata": {"annotations": {names.ANNOTATION_OPERATOR: self.operator_id}}}
         try:
-            await kube.patch(names.API, deciding["kind"], metadata["name"], namespace, {"metadata": mark})
+            await kube.patch(type(deciding), deciding.name, namespace, mark, version=deciding.metadata.resource_version)
         # Another operator may have annotated the resource first.
         except (Aborted, NotFound):
             return ReconcileResult(REQUEUE_CHANGED)
         return await self.run(namespace, name)
 
-    async def _warn_other_owner(self, resource: dict[str, Any], owner: str) -> None:
+    async def _warn_other_owner(self, resource: CustomResource, owner: str) -> None:
         """Report the conflict with an event, because only the managing operator may write the status."""
-        namespace, name = key = resource["metadata"]["namespace"], resource["metadata"]["name"]
+        key = (resource.namespace, resource.name)
         now = self.publisher.wall()
         if key in self._last_warned and abs(now - self._last_warned[key]) < EVENT_REPEAT_SECONDS:
             return
@@ -94,7 +90,7 @@ class Ownership:
             f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. "
             "To transfer it, run this command, and then upgrade the cluster's Helm release so that its network "
             "policies admit this operator: "
-            f"kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
+            f"kubectl annotate {self.kind.resource.kind.lower()} {resource.name} -n {resource.namespace} --overwrite "
             f"{names.ANNOTATION_OPERATOR}={self.operator_id}"
         )
         await self.publisher.emit_event(resource, EventText("Warning", "ManagedByAnotherOperator", text))

@@ -8,15 +8,14 @@ from dataclasses import dataclass
 
 import kopf
 
-from curve_kube import client, credentials
-from curve_kube.direct import DirectConnection
+from curve_kube.client import KubeClient
 from curve_kube.leader_election import LeaderElector
-from curve_operator.api import kinds
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
-from curve_operator.kube.client import SLOW_TIMEOUT, KubeClient, connect
+from curve_operator.kube.connection import connect
 from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope
@@ -67,13 +66,9 @@ class OperatorProcess:
         endpoint = HttpEndpoint(*self.http, metrics.registry(), lambda: None, lambda: None)
         await endpoint.start()
         try:
-            access = credentials.in_cluster_or_kubeconfig()
-            elections = client.KubeClient(
-                DirectConnection(access, user_agent="curve-operator"), slow_timeout=SLOW_TIMEOUT
-            )
-            async with connect() as kube, elections:
+            async with connect() as kube:
                 lease = LeaderElector(
-                    elections,
+                    kube,
                     clock,
                     name=LEASE_NAME,
                     namespace=self.lease_namespace,
@@ -99,18 +94,15 @@ class OperatorProcess:
         """Run the watches and workers while this process holds the Lease."""
         operator_id = f"{self.lease_namespace}/{LEASE_NAME}"
         watched = await scope.accessible_namespaces(kube, self.namespaces)
-
-        def publisher_for(kind: str) -> StatusPublisher:
-            return StatusPublisher(kube, kind, self.identity, lease.is_leader, clock.wall)
-
-        reconcilers: dict[str, ClusterReconciler | FilesystemReconciler] = {
-            kinds.CLUSTER.kind: ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched),
-            kinds.FILESYSTEM.kind: FilesystemReconciler(kube, self.image, self.identity, lease.is_leader),
+        publisher = StatusPublisher(kube, self.identity, lease.is_leader, clock.wall)
+        reconcilers: dict[type[CustomResource], ClusterReconciler | FilesystemReconciler] = {
+            CurveCluster: ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched),
+            CurveFilesystem: FilesystemReconciler(kube, self.image, self.identity, lease.is_leader),
         }
-        workers = {
-            kind: WorkQueue(Ownership(publisher_for(kind), operator_id, each.reconcile).reconcile, clock, kind=kind)
-            for kind, each in reconcilers.items()
-        }
+        workers: dict[str, WorkQueue] = {}
+        for kind, reconciler in reconcilers.items():
+            ownership = Ownership(publisher, kind, operator_id, reconciler.reconcile)
+            workers[kind.resource.kind] = WorkQueue(ownership.reconcile, clock, kind=kind.resource.kind)
         ending = asyncio.Event()
         # The end of any task stops the leader. The first one ends when the Lease is lost.
         tasks = {
@@ -137,7 +129,7 @@ class OperatorProcess:
             tasks["sweep"] = asyncio.create_task(schedules.keep_sweeping(kube, clock))
         if watched:
             tasks["scope"] = asyncio.create_task(
-                scope.monitor_namespaces(publisher_for("Lease"), operator_id, self.namespaces, watched)
+                scope.monitor_namespaces(publisher, operator_id, self.namespaces, watched)
             )
         try:
             await _wait_for_first(*tasks.values())

@@ -11,8 +11,12 @@ from typing import Any
 
 import kopf
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.api import kinds
+from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.metrics import WATCH_EVENTS
 
 Wake = Callable[[str, str, str], None]
@@ -29,15 +33,15 @@ class FilesystemEventFilter:
     """
 
     def __init__(self) -> None:
-        self._last: dict[str, list[object]] = {}
+        self._last: dict[str, tuple[object, ...]] = {}
 
-    def __call__(self, resource: Mapping[str, Any], *, deleted: bool) -> bool:
-        metadata = resource["metadata"]
-        now = [metadata.get(key) for key in ("generation", "annotations", "finalizers", "deletionTimestamp")]
-        now.append(bool((resource.get("status") or {}).get("inUse")))
-        before = self._last.pop(metadata["uid"], None)
+    def __call__(self, resource: CurveFilesystem, *, deleted: bool) -> bool:
+        metadata = resource.metadata
+        is_in_use = bool(read_status(FilesystemStatus, resource.status).in_use)
+        now = (metadata.generation, metadata.annotations, metadata.finalizers, metadata.deletion_timestamp, is_in_use)
+        before = self._last.pop(resource.uid, None)
         if not deleted:
-            self._last[metadata["uid"]] = now
+            self._last[resource.uid] = now
         return deleted or now != before
 
 
@@ -52,19 +56,19 @@ def registry(wake: Wake, wake_owner: Wake) -> kopf.OperatorRegistry:
 
     @kopf.on.event(names.GROUP, names.VERSION, kinds.CLUSTER.plural, registry=found, id=kinds.CLUSTER.plural)
     async def cluster(event: kopf.RawEvent, **_: Any) -> None:
-        body: Mapping[str, Any] = event["object"]
+        resource = from_manifest(CurveCluster, event["object"])
         WATCH_EVENTS.labels("cluster").inc()
-        wake(names.KIND, body["metadata"]["namespace"], body["metadata"]["name"])
+        wake(names.KIND, resource.namespace, resource.name)
 
     @kopf.on.event(names.GROUP, names.VERSION, kinds.FILESYSTEM.plural, registry=found, id=kinds.FILESYSTEM.plural)
     async def filesystem(event: kopf.RawEvent, **_: Any) -> None:
-        body: Mapping[str, Any] = event["object"]
+        resource = from_manifest(CurveFilesystem, event["object"])
         WATCH_EVENTS.labels("filesystem").inc()
-        if needs_reconcile(body, deleted=event["type"] == "DELETED"):
-            wake(names.FILESYSTEM_KIND, body["metadata"]["namespace"], body["metadata"]["name"])
+        if needs_reconcile(resource, deleted=event["type"] == "DELETED"):
+            wake(names.FILESYSTEM_KIND, resource.namespace, resource.name)
             # The cluster's deletion may be waiting for this file system.
-            if cluster_name := body["spec"].get("clusterName"):
-                wake(names.KIND, body["metadata"]["namespace"], cluster_name)
+            if resource.cluster_name:
+                wake(names.KIND, resource.namespace, resource.cluster_name)
 
     ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
     for group, version, plural in OWNED:

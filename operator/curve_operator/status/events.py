@@ -6,15 +6,13 @@ conditions, `health` and `phase` all change. They are reported as one event that
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.names import NO_BACKUP_TARGET
 
-Status = Mapping[str, Any]
+Status = ClusterStatus | FilesystemStatus
 
 _OUTAGES = {
     "EtcdReady": "EtcdUnavailable",
@@ -62,41 +60,41 @@ class EventText:
     message: str
 
 
-def transitions(before: Status, after: ClusterStatus | FilesystemStatus) -> list[EventText]:
-    """Return the events for the change from the stored status `before` to `after`."""
+def transitions(before: Status | None, after: Status) -> list[EventText]:
+    """Return the events for the change from the stored status `before`, if there is one, to `after`."""
     subject = "Cluster" if isinstance(after, ClusterStatus) else "Filesystem"
-    current = after.model_dump(mode="json", by_alias=True)
-    events = _condition_events(before, current)
-    if event := _health_event(subject, before, current):
+    events = _condition_events(before, after)
+    has_new_phase = before is None or before.phase != after.phase
+    is_explained = any(each.type == "Warning" or each.reason == "SpecAccepted" for each in events)
+    if event := _health_event(subject, before, after):
         events.append(event)
-    elif before.get("phase") != after.phase and not any(
-        each.type == "Warning" or each.reason == "SpecAccepted" for each in events
-    ):
+    elif has_new_phase and not is_explained:
         kind = "Warning" if after.phase in ("Failed", "Unavailable") else "Normal"
         events.append(EventText(kind, f"{subject}{after.phase}", after.message or f"the phase is {after.phase}"))
     return events
 
 
-def _condition_events(before: Status, after: Status) -> list[EventText]:
-    previous = {item["type"]: item["status"] for item in before.get("conditions") or ()}
+def _condition_events(before: Status | None, after: Status) -> list[EventText]:
+    previous = {item.type: item.status for item in before.conditions} if before else {}
     events = []
-    for condition in after["conditions"]:
-        name, status = key = condition["type"], condition["status"]
-        if previous.get(name) == status or condition["reason"] == NO_BACKUP_TARGET:
+    for condition in after.conditions:
+        if previous.get(condition.type) == condition.status or condition.reason == NO_BACKUP_TARGET:
             continue
+        key = (condition.type, condition.status)
         if key in _PROBLEMS:
-            events.append(EventText("Warning", _PROBLEMS[key], condition["message"]))
-        elif key in _CHANGES and name in previous:
-            events.append(EventText("Normal", _CHANGES[key], condition["message"] or f"{name} is {status}"))
+            events.append(EventText("Warning", _PROBLEMS[key], condition.message))
+        elif key in _CHANGES and condition.type in previous:
+            message = condition.message or f"{condition.type} is {condition.status}"
+            events.append(EventText("Normal", _CHANGES[key], message))
     return events
 
 
-def _health_event(subject: str, before: Status, after: Status) -> EventText | None:
+def _health_event(subject: str, before: Status | None, after: Status) -> EventText | None:
     """Return the one event for a change of health or of its root cause, or None if there is no such change."""
     old, new = _health(before), _health(after)
     if new == "Healthy":
         recovered = old in ("Degraded", "Unavailable")
-        return EventText("Normal", f"{subject}Healthy", after["message"]) if recovered else None
+        return EventText("Normal", f"{subject}Healthy", after.message) if recovered else None
     if new == "Unknown":
         return None
     earlier = _failing_components(before)
@@ -108,18 +106,21 @@ def _health_event(subject: str, before: Status, after: Status) -> EventText | No
         return None
     if cause is not None:
         return EventText("Warning", _OUTAGES[cause], failing[cause])
-    return EventText("Warning", f"{subject}{new}", "; ".join(after.get("reasons", ())[:3]) or after["message"])
+    reasons = after.reasons if isinstance(after, ClusterStatus) else []
+    return EventText("Warning", f"{subject}{new}", "; ".join(reasons[:3]) or after.message)
 
 
-def _health(status: Status) -> str:
+def _health(status: Status | None) -> str:
     """Return the health as far as events are concerned. It is Unknown while components are expected to be down."""
-    phase = status.get("phase")
-    if phase in (None, "Pending", "Creating", "Deleting", "Failed"):
+    if status is None or status.phase in ("Pending", "Creating", "Deleting", "Failed"):
         return "Unknown"
-    return str(status.get("health") or ("Healthy" if phase == "Ready" else "Unavailable"))
+    if isinstance(status, ClusterStatus):
+        return status.health
+    return "Healthy" if status.phase == "Ready" else "Unavailable"
 
 
-def _failing_components(status: Status) -> dict[str, str]:
+def _failing_components(status: Status | None) -> dict[str, str]:
     """Return the message of each readiness condition that is False, the most fundamental component first."""
-    failing = {item["type"]: item for item in status.get("conditions") or () if item["status"] == "False"}
-    return {name: failing[name].get("message", "") for name in _OUTAGES if name in failing}
+    conditions = status.conditions if status else []
+    failing = {item.type: item.message for item in conditions if item.status == "False"}
+    return {name: failing[name] for name in _OUTAGES if name in failing}

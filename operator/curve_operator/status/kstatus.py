@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.model.actions import ConditionUpdate
@@ -12,7 +9,9 @@ from curve_operator.model.actions import ConditionUpdate
 TYPES = ("Reconciling", "Stalled")
 
 
-def kstatus_conditions(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[ConditionUpdate]:
+def kstatus_conditions(
+    before: ClusterStatus | FilesystemStatus, after: ClusterStatus | FilesystemStatus
+) -> list[ConditionUpdate]:
     """Return the `Reconciling` and `Stalled` conditions, of which at most one is True.
 
     `Reconciling` is True from a change of the spec until that change is fully applied. Later failures are reported
@@ -26,8 +25,8 @@ def kstatus_conditions(before: Mapping[str, Any], after: ClusterStatus | Filesys
             ConditionUpdate("Reconciling", False, "Stalled"),
             ConditionUpdate("Stalled", True, stuck.reason, stuck.message),
         ]
-    was = {item["type"]: item["status"] for item in before.get("conditions") or []}
-    unfinished = before.get("observedGeneration") != after.observed_generation or "True" in map(was.get, TYPES)
+    was_unsettled = any(item.type in TYPES and item.status == "True" for item in before.conditions)
+    unfinished = was_unsettled or before.observed_generation != after.observed_generation
     busy = bool(after.waiting_for) or ("Progressing" in now and now["Progressing"].status == "True")
     if failed:
         working = ConditionUpdate("Reconciling", True, failed[0].reason, failed[0].message)

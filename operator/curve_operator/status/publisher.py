@@ -7,10 +7,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Event
+from curve_kube.objects.custom import CustomResource
+from curve_kube.objects.meta import KubeObject
 from curve_operator import names
-from curve_operator.api.cluster_status import ClusterStatus, Condition
+from curve_operator.api.cluster_status import ClusterStatus, Condition, ConditionStatus
 from curve_operator.api.filesystem import FilesystemStatus
-from curve_operator.kube.client import KubeClient
+from curve_operator.api.stored_status import read_status
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status import kstatus
 from curve_operator.status.events import EventText, transitions
@@ -23,28 +27,28 @@ S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
 NEGATIVE_CONDITIONS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"}
 """The conditions that indicate a problem when True. All others indicate one when False."""
+_CONDITION_STATUS: dict[bool | None, ConditionStatus] = {True: "True", False: "False", None: "Unknown"}
 
 
-def rejected_status(model: type[S], resource: Mapping[str, Any], error: str, now: datetime) -> S:
+def rejected_status(model: type[S], resource: CustomResource, error: str, now: datetime) -> S:
     """Return the previous status, marked as Failed because the spec was rejected."""
-    before = model.model_validate(resource.get("status") or {})
-    generation = int(resource["metadata"].get("generation") or 0)
+    before = read_status(model, resource.status)
+    generation = resource.metadata.generation
     update = ConditionUpdate("Accepted", False, "BadSpec", error)
-    present = [item.model_dump(by_alias=True) for item in before.conditions]
     return before.model_copy(
         update={
             "observed_generation": generation,
             "phase": "Failed",
             "message": error,
-            "conditions": merge_conditions([update], present, generation, now, keep=True),
+            "conditions": merge_conditions([update], before.conditions, generation, now, keep=True),
         }
     )
 
 
-def error_status(model: type[S], resource: Mapping[str, Any], error: Exception, now: datetime) -> S:
+def error_status(model: type[S], resource: CustomResource, error: Exception, now: datetime) -> S:
     """Return the previous status with the error that aborted a reconcile. The next successful one clears it."""
-    before = model.model_validate(resource.get("status") or {})
-    generation = int(resource["metadata"].get("generation") or 0)
+    before = read_status(model, resource.status)
+    generation = resource.metadata.generation
     if isinstance(error, CurveError):
         reason = "LookFailed"
         text = str(error)
@@ -54,16 +58,18 @@ def error_status(model: type[S], resource: Mapping[str, Any], error: Exception, 
             f"the operator failed with {type(error).__name__}: {error}. It will retry. If this began with a change "
             "to spec, revert the change, and report the problem with the operator's log"
         )
-    present = [item.model_dump(by_alias=True) for item in before.conditions]
     update = ConditionUpdate("Reconciled", False, reason, text)
     return before.model_copy(
-        update={"message": text, "conditions": merge_conditions([update], present, generation, now, keep=True)}
+        update={
+            "message": text,
+            "conditions": merge_conditions([update], before.conditions, generation, now, keep=True),
+        }
     )
 
 
 def merge_conditions(
     updates: Sequence[ConditionUpdate],
-    before: Sequence[Mapping[str, Any]],
+    before: Sequence[Condition],
     generation: int,
     now: datetime,
     *,
@@ -74,39 +80,37 @@ def merge_conditions(
     The last update of each type wins, and `lastTransitionTime` changes only with the status. If `keep` is set, previous
     conditions without an update are retained.
     """
-    old = {str(item["type"]): item for item in before}
+    old = {item.type: item for item in before}
     stamp = now.strftime("%Y-%m-%dT%H:%M:%SZ")
-    result: dict[str, Condition] = {}
-    if keep:
-        for name, item in old.items():
-            result[name] = Condition.model_validate(item)
+    result = dict(old) if keep else {}
     for update in updates:
-        status = {True: "True", False: "False", None: "Unknown"}[update.ok]
-        same = old.get(update.type, {}).get("status") == status
-        result[update.type] = Condition.model_validate(
-            {
-                "type": update.type,
-                "status": status,
-                "reason": update.reason,
-                "message": update.message[:4096],
-                "lastTransitionTime": old[update.type]["lastTransitionTime"] if same else stamp,
-                "observedGeneration": generation,
-            }
+        status = _CONDITION_STATUS[update.ok]
+        previous = old.get(update.type)
+        result[update.type] = Condition(
+            type=update.type,
+            status=status,
+            reason=update.reason,
+            message=update.message[:4096],
+            last_transition_time=previous.last_transition_time if previous and previous.status == status else stamp,
+            observed_generation=generation,
         )
     return [result[name] for name in sorted(result)]
 
 
 def with_kstatus(
-    resource: Mapping[str, Any], status: ClusterStatus | FilesystemStatus, now: datetime
+    resource: CustomResource, status: ClusterStatus | FilesystemStatus, now: datetime
 ) -> ClusterStatus | FilesystemStatus:
     """Return the status with the `Reconciling` and `Stalled` conditions added."""
-    before = resource.get("status") or {}
-    generation = int(resource["metadata"].get("generation") or 0)
-    summary = merge_conditions(
-        kstatus.kstatus_conditions(before, status), before.get("conditions") or [], generation, now
-    )
+    before = _stored_status(resource, status)
+    generation = resource.metadata.generation
+    summary = merge_conditions(kstatus.kstatus_conditions(before, status), before.conditions, generation, now)
     others = [item for item in status.conditions if item.type not in kstatus.TYPES]
     return status.model_copy(update={"conditions": sorted([*others, *summary], key=lambda item: item.type)})
+
+
+def _stored_status(resource: CustomResource, new: ClusterStatus | FilesystemStatus) -> ClusterStatus | FilesystemStatus:
+    """Return the status that `new` replaces."""
+    return read_status(type(new), resource.status)
 
 
 def has_changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
@@ -116,16 +120,15 @@ def has_changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True)
 class StatusPublisher:
-    """A writer of statuses and events for resources of one kind. `wall` returns the Unix time in seconds."""
+    """A writer of statuses and events. `wall` returns the Unix time in seconds."""
 
     kube: KubeClient
-    kind: str
     identity: str
     is_leader: Callable[[], bool]
     wall: Callable[[], float]
 
     async def run_reporting_errors(
-        self, model: type[S], resource: dict[str, Any], reconcile: Callable[[datetime], Awaitable[float]]
+        self, model: type[S], resource: CustomResource, reconcile: Callable[[datetime], Awaitable[float]]
     ) -> float:
         """Run a reconcile and return its result. If it fails, record the error in the status and re-raise it."""
         now = datetime.fromtimestamp(self.wall(), UTC)
@@ -140,22 +143,20 @@ class StatusPublisher:
                 except Exception as second:
                     log.warning(
                         "failed to record a reconcile error in the status",
-                        resource=resource["metadata"]["name"],
+                        resource=resource.name,
                         error=str(second),
                     )
             raise
 
-    async def publish(self, resource: dict[str, Any], status: ClusterStatus | FilesystemStatus) -> None:
+    async def publish(self, resource: CustomResource, status: ClusterStatus | FilesystemStatus) -> None:
         """Write the status if it has changed, and emit events for the changes."""
-        before = resource.get("status") or {}
         status = with_kstatus(resource, status, datetime.fromtimestamp(self.wall(), UTC))
         after = status.model_dump(mode="json", by_alias=True)
-        if not has_changed(before, after):
+        if not has_changed(resource.status, after):
             return
-        metadata = resource["metadata"]
         try:
             await self.kube.patch(
-                names.API, self.kind, metadata["name"], metadata["namespace"], {"status": after}, subresource="status"
+                type(resource), resource.name, resource.namespace, {"status": after}, subresource="status"
             )
         except Aborted:
             # The resource has changed in the meantime. The next reconcile will write the status.
@@ -163,31 +164,31 @@ class StatusPublisher:
         except NotFound:
             # The resource has just been deleted. Problems with its deletion still deserve an event.
             pass
+        before = _stored_status(resource, status) if resource.status else None
         for event in transitions(before, status):
             log.info(
                 "emitting a Kubernetes event",
-                resource=f"{metadata['namespace']}/{metadata['name']}",
+                resource=f"{resource.namespace}/{resource.name}",
                 reason=event.reason,
             )
             await self.emit_event(resource, event)
 
-    async def emit_event(self, resource: dict[str, Any], event: EventText) -> None:
-        """Create an event for the resource. A failure is only logged."""
-        metadata = resource["metadata"]
+    async def emit_event(self, subject: KubeObject, event: EventText) -> None:
+        """Create an event about an object. A failure is only logged."""
         stamp = datetime.fromtimestamp(self.wall(), UTC)
         body = {
             "apiVersion": "v1",
             "kind": "Event",
             "metadata": {
-                "name": f"{metadata['name']}.{int(stamp.timestamp() * 1e6):x}.{names.short_hash(event.reason)}",
-                "namespace": metadata["namespace"],
+                "name": f"{subject.name}.{int(stamp.timestamp() * 1e6):x}.{names.short_hash(event.reason)}",
+                "namespace": subject.namespace,
             },
             "involvedObject": {
-                "apiVersion": resource.get("apiVersion", names.API),
-                "kind": self.kind,
-                "name": metadata["name"],
-                "namespace": metadata["namespace"],
-                "uid": metadata["uid"],
+                "apiVersion": subject.resource.api_version,
+                "kind": subject.resource.kind,
+                "name": subject.name,
+                "namespace": subject.namespace,
+                "uid": subject.uid,
             },
             "type": event.type,
             "reason": event.reason,
@@ -200,6 +201,6 @@ class StatusPublisher:
             "count": 1,
         }
         try:
-            await self.kube.create(body)
+            await self.kube.create(Event, body)
         except CurveError as error:
             log.warning("failed to create a Kubernetes event", error=str(error))

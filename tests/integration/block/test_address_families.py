@@ -17,9 +17,13 @@ import aiohttp
 import pytest
 import yaml
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.clients.mds import fetch_mds_view
 from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -115,7 +119,12 @@ async def write_and_read_volume(hosts: list[str], directory: Path) -> None:
         {"metadata": {"labels": {names.LABEL_DAEMON: f"cs{port}"}}, "status": {"podIP": host}}
         for host, port in ports.items()
     ]
-    observed = ObservedCluster({}, {}, pods, mds_view=await fetch_mds_view(cluster.mds, want_names=False))
+    observed = ObservedCluster(
+        CurveCluster(),
+        OwnedObjects(),
+        [from_manifest(Pod, pod) for pod in pods],
+        mds_view=await fetch_mds_view(cluster.mds, want_names=False),
+    )
     async with aiohttp.ClientSession() as session:
         for host, port in ports.items():
             view = observed.view_of(f"cs{port}")

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.components.etcd import command as etcd_command
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
@@ -24,7 +26,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]
 
 def settings(namespace: str, name: str, uid: str = "u") -> ClusterSettings:
     metadata = {"namespace": namespace, "name": name, "uid": uid}
-    return parse_cluster({"metadata": metadata}, default_image="i")
+    return parse_cluster(from_manifest(CurveCluster, {"metadata": metadata}), default_image="i")
 
 
 def flags(uid: str) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_kubectl import restore, trash
 from curve_kubectl.client import Kubectl
 from curve_operator.controllers.snapshot_schedule import reconcile
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from curve_storage.errors import AlreadyExists, CurveError, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB

@@ -14,16 +14,24 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.controllers.cluster.observe import KINDS
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.kube.client import KubeClient, connect
+from curve_operator.kube.connection import connect
 from curve_operator.model.observed import ObservedCluster, ready_since
+from curve_operator.model.owned_objects import OwnedObjects
 from tests.support.chart_objects import manifests
 from tests.support.cluster_edits import BASE
 from tests.support.control_plane import ControlPlane, kubelets, resource
+from tests.support.kube_objects import KINDS_BY_NAME, list_manifests
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
@@ -100,7 +108,11 @@ async def test_only_the_clusters_own_persistent_volumes_block_its_deletion(
     )
     cluster = json.loads(resource("stores", {**BASE, "metaserver": {}})) | {"status": {"clusterId": "c-9"}}
     cluster["metadata"] |= {"uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z"}
-    found = await with_dependents(kube, parse_cluster(cluster, default_image=""), ObservedCluster(cluster, {}))
+    found = await with_dependents(
+        kube,
+        parse_cluster(from_manifest(CurveCluster, cluster), default_image=""),
+        ObservedCluster(from_manifest(CurveCluster, cluster), OwnedObjects()),
+    )
     assert found.persistent_volumes == ("pv-block", "pv-files")
 
 
@@ -127,19 +139,19 @@ class Operator:
         print(f"{self.name}: {what}")
 
     async def resource(self) -> dict[str, Any] | None:
-        return await self.kube.get(API, "CurveCluster", self.name, "default")
+        return await self.kube.get_manifest(CurveCluster, self.name, "default")
 
     async def pods(self) -> list[dict[str, Any]]:
-        return await self.kube.list("v1", "Pod", "default", names.selector(self.name))
+        return await list_manifests(self.kube, Pod, "default", names.selector(self.name))
 
     async def objects(self) -> dict[str, dict[str, Any]]:
         """Return the cluster's objects other than pods, keyed by kind and name."""
-        groups = [await self.kube.list(api, kind, "default", names.selector(self.name)) for api, kind in KINDS]
+        groups = [await list_manifests(self.kube, kind, "default", names.selector(self.name)) for kind in KINDS]
         return {f"{item['kind']} {item['metadata']['name']}": item for group in groups for item in group}
 
     async def runs(self) -> bool:
         """Return whether the six etcd and chunkserver pods are ready. No MDS is reachable in these tests."""
-        return len([pod for pod in await self.pods() if ready_since(pod)]) == 6
+        return len([pod for pod in await self.pods() if ready_since(from_manifest(Pod, pod))]) == 6
 
 
 @pytest.fixture
@@ -179,12 +191,12 @@ async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane
 
     async def claims() -> dict[str, bool]:
         """Map each PVC's name to whether it is being deleted. Nothing removes PVC finalizers in this control plane."""
-        found = await kube.list("v1", "PersistentVolumeClaim", "default", f"!{names.LABEL_CLUSTER}")
+        found = await list_manifests(kube, PersistentVolumeClaim, "default", f"!{names.LABEL_CLUSTER}")
         return {item["metadata"]["name"]: bool(item["metadata"].get("deletionTimestamp")) for item in found}
 
     members = {f"data-claimed-etcd-{member}-0" for member in "abc"}
     assert await claims() == dict.fromkeys((*members, "of-a-user"), False)
-    await kube.delete(API, "CurveCluster", "claimed", "default")
+    await kube.delete(CurveCluster, "claimed", "default")
 
     async def gone() -> bool:
         return await operator.resource() is None
@@ -200,7 +212,7 @@ async def test_foreground_deletion_removes_no_objects_until_confirmed(
     kubernetes.apply(resource("kept", BASE))
     operator = Operator(kube, "kept")
     await operator.until("the cluster runs", operator.runs)
-    await kube.patch(API, "CurveCluster", "kept", "default", {"status": {"poolCreated": True}}, subresource="status")
+    await kube.patch(CurveCluster, "kept", "default", {"status": {"poolCreated": True}}, subresource="status")
     before = {**await operator.objects(), **{pod["metadata"]["name"]: pod for pod in await operator.pods()}}
     delete = ("delete", "curvecluster", "kept", "--wait=false")
     done = await asyncio.to_thread(kubernetes.kubectl, *delete, "--cascade=foreground")
@@ -218,7 +230,7 @@ async def test_foreground_deletion_removes_no_objects_until_confirmed(
     assert uids(before.values()) <= uids(after.values())
 
     mark = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "kept"}}}
-    await kube.patch(API, "CurveCluster", "kept", "default", mark)
+    await kube.patch(CurveCluster, "kept", "default", mark)
 
     async def gone() -> bool:
         return await operator.resource() is None
@@ -300,14 +312,16 @@ async def test_operator_process_reconciles_every_kind_with_chart_rbac(
     try:
         async with asyncio.timeout(120):
             for kind, (name, _) in specs.items():
-                while "conditions" not in (status := (await kube.get(API, kind, name, "rights") or {})["status"]):
+                while "conditions" not in (
+                    status := (await kube.get_manifest(KINDS_BY_NAME[kind], name, "rights") or {})["status"]
+                ):
                     await asyncio.sleep(0.2)
                 conditions = {item["type"]: item for item in status["conditions"]}
                 assert conditions["Reconciled"]["status"] == "True", conditions["Reconciled"]
                 assert status["phase"] != "Failed", status["message"]
             for kind, (name, _) in specs.items():
-                await kube.delete(API, kind, name, "rights")
-                while await kube.get(API, kind, name, "rights"):
+                await kube.delete(KINDS_BY_NAME[kind], name, "rights")
+                while await kube.get_manifest(KINDS_BY_NAME[kind], name, "rights"):
                     await asyncio.sleep(0.2)
     finally:
         process.kill()
@@ -342,17 +356,17 @@ async def test_reconcile_applies_nothing_once_converged(
             applied.clear()
             await reconciler.reconcile("default", "demo")
             assert applied == [], "what the server stored is taken for drift"
-            found = await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default")
+            found = await kube.get_manifest(CurveCluster, "demo", "default")
             assert found is not None
             status = found["status"]
             assert status["phase"] == "Creating" and "etcd" in status["message"]
             reconciled = [item for item in status["conditions"] if item["type"] == "Reconciled"]
             assert reconciled[0]["status"] == "True", reconciled
-            await kube.delete("operator.curve.io/v1", "CurveCluster", "demo", "default")
+            await kube.delete(CurveCluster, "demo", "default")
             # One reconcile each confirms the deletion, deletes the objects and removes the finalizer.
             for _ in range(3):
                 await reconciler.reconcile("default", "demo")
-            assert await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default") is None
+            assert await kube.get_manifest(CurveCluster, "demo", "default") is None
         finally:
             await reconciler.close()
 
@@ -376,14 +390,14 @@ async def test_second_cluster_using_same_host_directory_is_rejected(
                 done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=json.dumps(document))
                 assert done.returncode == 0, done.stderr
                 await reconciler.reconcile(namespace, "twin")
-            assert len(await kube.list("apps/v1", "StatefulSet", "default", "app.kubernetes.io/instance=twin")) == 6
-            assert await kube.list("apps/v1", "StatefulSet", "other") == []
-            found = await kube.get("operator.curve.io/v1", "CurveCluster", "twin", "other")
+            assert len(await list_manifests(kube, StatefulSet, "default", "app.kubernetes.io/instance=twin")) == 6
+            assert await list_manifests(kube, StatefulSet, "other") == []
+            found = await kube.get_manifest(CurveCluster, "twin", "other")
             assert found is not None
             assert "/d1 on n0, n1, n2 belongs to CurveCluster default/twin" in found["status"]["message"]
             spec = {"spec": {"storage": {"directories": [{"percentage": 5}]}}}
-            await kube.patch("operator.curve.io/v1", "CurveCluster", "twin", "other", spec)
+            await kube.patch(CurveCluster, "twin", "other", spec)
             await reconciler.reconcile("other", "twin")
-            assert len(await kube.list("apps/v1", "StatefulSet", "other")) == 6
+            assert len(await list_manifests(kube, StatefulSet, "other")) == 6
         finally:
             await reconciler.close()

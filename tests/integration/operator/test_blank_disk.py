@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
 from curve_operator.model import daemon_config
@@ -41,7 +43,11 @@ class Disk:
 
     def belongs_to(self, cluster: str, *, served: bool = False) -> None:
         resource = {"metadata": {"name": cluster, "namespace": "ns", "uid": f"u-{cluster}"}, "spec": {}}
-        self.owner.write_text(daemon_config.owner_json(parse_cluster(resource, default_image=""), "c-1", served=served))
+        self.owner.write_text(
+            daemon_config.owner_json(
+                parse_cluster(from_manifest(CurveCluster, resource), default_image=""), "c-1", served=served
+            )
+        )
 
     def attach(self, *options: str) -> str:
         name = subprocess.check_output(["losetup", "--show", *options, "-f", self.image], text=True)

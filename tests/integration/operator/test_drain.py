@@ -7,9 +7,10 @@ import json
 
 import pytest
 
+from curve_kube.objects.workloads import PodDisruptionBudget
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from tests.support.control_plane import ControlPlane, kubelets, resource
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
@@ -43,7 +44,7 @@ async def test_disruption_budget_allows_draining_only_one_node_at_a_time(
         async def until(**wanted: int) -> None:
             while True:
                 await operator.reconcile("default", "drained")
-                found = await kube.get("policy/v1", "PodDisruptionBudget", "drained-chunkserver", "default")
+                found = await kube.get_manifest(PodDisruptionBudget, "drained-chunkserver", "default")
                 seen = wanted | {"observedGeneration": found and found["metadata"]["generation"]}
                 if found and seen.items() <= found["status"].items():
                     return

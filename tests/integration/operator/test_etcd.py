@@ -17,14 +17,18 @@ from typing import Any
 import pytest
 from aetcd import rpc
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Node, Secret
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.clients import etcd
 from curve_operator.components.base import server_sans
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.etcd import next_change
-from curve_operator.kube.client import KubeClient, connect
-from curve_operator.kube.secrets import data
+from curve_operator.kube.connection import connect
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_storage.coordination.etcd import EtcdClient
@@ -32,6 +36,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.startup.config import EtcdConfig, TlsFiles
 from tests.support.control_plane import ControlPlane
 from tests.support.fake_kubelet import FakeKubelet
+from tests.support.kube_objects import list_manifests, secret_value
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
@@ -49,11 +54,11 @@ class EtcdHarness:
         self.status: Any = {}
 
     async def edit(self, **spec: Any) -> None:
-        await self.kube.patch(names.API, names.KIND, "demo", NAMESPACE, {"spec": spec})
+        await self.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": spec})
 
     async def node(self, name: str, *, ready: bool) -> None:
         status = {"status": {"conditions": [{"type": "Ready", "status": str(ready)}]}}
-        await self.kube.patch("v1", "Node", name, "", status, subresource="status")
+        await self.kube.patch(Node, name, "", status, subresource="status")
 
     def members(self) -> dict[str, str]:
         return {each["name"]: each["node"] for each in self.status["etcdMembers"]}
@@ -64,7 +69,7 @@ class EtcdHarness:
                 while True:
                     await self.pods.sync()
                     await self.operator.reconcile(NAMESPACE, "demo")
-                    self.status = (await self.kube.get(names.API, names.KIND, "demo", NAMESPACE) or {})["status"]
+                    self.status = (await self.kube.get_manifest(CurveCluster, "demo", NAMESPACE) or {})["status"]
                     if done():
                         return
                     if between:
@@ -88,15 +93,15 @@ class EtcdHarness:
         """Return an etcd client that presents the role's certificate and trusts etcd's CA."""
         directory = self.pods.directory / f"as-{role}"
         directory.mkdir(exist_ok=True)
-        secrets = {each["metadata"]["name"]: each for each in await self.kube.list("v1", "Secret", NAMESPACE)}
+        secrets = {each["metadata"]["name"]: each for each in await list_manifests(self.kube, Secret, NAMESPACE)}
         held = secrets.get(f"demo-{role}-tls")
-        pair = tls.KeyPair(data(held, "tls.crt"), data(held, "tls.key"))
+        pair = tls.KeyPair(secret_value(held, "tls.crt"), secret_value(held, "tls.key"))
         # No Secret holds this key (the daemon is absent, or nodes keep their own keys), so issue a certificate.
         if not pair.key:
-            authority = parse_authority(secrets["demo-ca"])
+            authority = parse_authority(from_manifest(Secret, secrets["demo-ca"]))
             assert authority is not None
             pair = tls.issue(authority, f"demo-{role}", server_sans([]), datetime.now(UTC))
-        (directory / "ca.crt").write_bytes(data(secrets["demo-etcd-tls"], "ca.crt"))
+        (directory / "ca.crt").write_bytes(secret_value(secrets["demo-etcd-tls"], "ca.crt"))
         (directory / "tls.crt").write_bytes(pair.cert)
         (directory / "tls.key").write_bytes(pair.key)
         files = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
@@ -146,7 +151,7 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
         made = EtcdHarness(kube, pods)
         try:
             for name in NODES:
-                await kube.patch("v1", "Node", name, "", {"spec": {"taints": None}})
+                await kube.patch(Node, name, "", {"spec": {"taints": None}})
                 await made.node(name, ready=True)
             yield made
         finally:
@@ -189,7 +194,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await site.whole(3, without=lost)
     assert "e2" not in site.members().values() and await site.read() == b"kept"
     for name in ("demo-mds", *site.members()):
-        found = await site.kube.get("apps/v1", "StatefulSet", name, NAMESPACE)
+        found = await site.kube.get_manifest(StatefulSet, name, NAMESPACE)
         assert found and found["metadata"]["generation"] == 1, f"{name} was restarted"
 
     monkeypatch.setattr(next_change, "MIN_DEFRAGMENT_BYTES", 1 << 20)
@@ -211,7 +216,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await site.until(lambda: names.ANNOTATION_RECREATE_ETCD in str(site.status["reasons"]))
     word = re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", str(site.status["reasons"]))[0]
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_RECREATE_ETCD: word}}}
-    await site.kube.patch(names.API, names.KIND, "demo", NAMESPACE, confirmed)
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, confirmed)
     await site.until(lambda: site.status["daemons"]["etcd"]["ready"] == 3 and not old & set(site.members()))
     assert await site.read() is None
     assert old <= {each["name"] for each in site.status["etcdFormerMembers"] if each["state"] == "Kept"}

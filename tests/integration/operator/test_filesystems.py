@@ -17,6 +17,12 @@ from typing import Any
 import pytest
 
 from curve_csi.block import parameters
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import ConfigMap, Secret
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import Deployment, StatefulSet
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.components import replica_server
@@ -25,7 +31,7 @@ from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.controllers.filesystem.observe import connect as connect_cluster
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
-from curve_operator.kube.client import KubeClient, connect
+from curve_operator.kube.connection import connect
 from curve_operator.model.daemon_config import merge
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
@@ -46,6 +52,7 @@ from tests.support.cluster_edits import FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.fake_kubelet import FakeKubelet
+from tests.support.kube_objects import KINDS_BY_NAME, list_manifests
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
@@ -84,10 +91,12 @@ class FilesystemHarness:
 
     async def apply(self, kind: str, name: str, api: str = names.API, **fields: Any) -> None:
         metadata = {"name": name, "namespace": self.namespace}
-        await self.kube.apply({"apiVersion": api, "kind": kind, "metadata": metadata, **fields}, "test")
+        await self.kube.apply(
+            KINDS_BY_NAME[kind], {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}, "test"
+        )
 
     async def delete(self, kind: str, name: str) -> None:
-        await self.kube.delete(names.API, kind, name, self.namespace)
+        await self.kube.delete(KINDS_BY_NAME[kind], name, self.namespace)
 
     async def until(self, kind: str, name: str, done: Callable[[Any], Any]) -> Any:
         """Reconcile until `done` accepts the resource's status, which is None once the resource is deleted."""
@@ -97,9 +106,9 @@ class FilesystemHarness:
                 while True:
                     await self.pods.sync()
                     await self._clusters.reconcile(self.namespace, "files")
-                    for item in await self.kube.list_custom(FILESYSTEM, self.namespace):
+                    for item in await list_manifests(self.kube, CurveFilesystem, self.namespace):
                         await self._filesystems.reconcile(self.namespace, item["metadata"]["name"])
-                    found = await self.kube.get(names.API, kind, name, self.namespace)
+                    found = await self.kube.get_manifest(KINDS_BY_NAME[kind], name, self.namespace)
                     status = found and found["status"]
                     if done(status):
                         return status
@@ -108,13 +117,12 @@ class FilesystemHarness:
             raise WaitTimeout(f"{kind} {name} stays so: {json.dumps(status, indent=1)}") from None
 
     async def cluster(self) -> Cluster:
-        found = await self.kube.get(names.API, names.KIND, "files", self.namespace)
-        assert found is not None
+        found = await self.kube.require(CurveCluster, "files", self.namespace)
         return await connect_cluster(self.kube, self._mds, parse_cluster(found, default_image=""))
 
     async def mount_as_node(self, administrator: Cluster, name: str, mount: pb.Mount) -> None:
         """Open a mount with a node certificate, before and after publishing to the node. The MDS keeps its record."""
-        authority = parse_authority(await self.kube.get("v1", "Secret", "files-ca", self.namespace) or {})
+        authority = parse_authority(await self.kube.get(Secret, "files-ca", self.namespace))
         assert authority is not None and administrator.config.tls is not None
         pair = tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC))
         directory = self.pods.directory
@@ -130,10 +138,10 @@ class FilesystemHarness:
     async def over_provision(self) -> None:
         """Let the small pool accept the volumes of object stores."""
         roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
-        await self.kube.patch(names.API, names.KIND, "files", self.namespace, roomy)
+        await self.kube.patch(CurveCluster, "files", self.namespace, roomy)
 
-    async def left(self, api: str, kind: str) -> list[str]:
-        found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
+    async def left(self, kind: type[KubeObject]) -> list[str]:
+        found = await list_manifests(self.kube, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
         return [item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp")]
 
 
@@ -213,7 +221,7 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
 
     async def nodes(*wanted: str) -> None:
         spec = {"nodes": wanted, "metaserver": {"pool": {"replicas": 1, "copysets": 2}}}
-        await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": spec})
+        await site.kube.patch(CurveCluster, "files", site.namespace, {"spec": spec})
 
     await nodes("n0", "n1")
     status = await site.until(names.KIND, "files", lambda status: status["health"] == "Healthy")
@@ -241,7 +249,7 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
         names.KIND, "files", lambda status: len(status["metaservers"]) == 1 and status["health"] == "Healthy"
     )
     assert (await listed()).admin == mds_pb2.ADMIN_STATE_RETIRED
-    left = [*await site.left("apps/v1", "StatefulSet"), *await site.left("v1", "ConfigMap")]
+    left = [*await site.left(StatefulSet), *await site.left(ConfigMap)]
     assert left.count(stays["name"]) == 2 and goes["name"] not in left
 
 
@@ -258,7 +266,7 @@ async def test_second_pool_keeps_its_data_apart_and_comes_and_goes_without_touch
         return is_idle and (len(status["disks"]), len(status["pools"])) == (disks, pools)
 
     async def first_pool() -> tuple[list[str], list[Any]]:
-        pods = await site.kube.list("v1", "Pod", site.namespace, f"{names.LABEL_POOL}=default")
+        pods = await list_manifests(site.kube, Pod, site.namespace, f"{names.LABEL_POOL}=default")
         found = await mds.topology.ListCopysets(mds_pb2.ListCopysetsRequest(chunkserver_id=ssd["id"]))
         return [pod["metadata"]["uid"] for pod in pods], [(each.pool_id, each.epoch) for each in found.copysets]
 
@@ -270,7 +278,7 @@ async def test_second_pool_keeps_its_data_apart_and_comes_and_goes_without_touch
     await site.over_provision()
     # By default a volume of one segment would be on one disk, and the removed disk might have nothing to move.
     striped = {"spec": {"mds": {"config": {"copysets_per_segment": "4"}}}}
-    await site.kube.patch(names.API, names.KIND, "files", site.namespace, striped)
+    await site.kube.patch(CurveCluster, "files", site.namespace, striped)
     (ssd,) = (await site.until(names.KIND, "files", partial(is_settled, 1, 2)))["disks"]
     cluster = await site.cluster()
     mds = cluster.mds
@@ -372,7 +380,7 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
         return not done.returncode
 
     async def edit(**spec: Any) -> None:
-        await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": spec})
+        await site.kube.patch(CurveCluster, "files", site.namespace, {"spec": spec})
 
     async def write_new_volume(node: str) -> None:
         await mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=f"/{node}", size=GiB, pool=f"local@{node}"))
@@ -402,7 +410,7 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
     await edit(image="curve:next")
     status = await until(partial(is_settled, "Degraded"))
     assert condition(status, "Reconciling")["status"] == "False"
-    pods = await site.kube.list("v1", "Pod", site.namespace, f"{names.LABEL_COMPONENT}=chunkserver")
+    pods = await list_manifests(site.kube, Pod, site.namespace, f"{names.LABEL_COMPONENT}=chunkserver")
     assert [pod["spec"]["containers"][0]["image"] for pod in pods] == ["curve:next"] * 3
 
     kubernetes.kubectl("cordon", "n0")
@@ -438,7 +446,7 @@ async def set_hard_disks(site: FilesystemHarness, count: int) -> None:
     pools = [{"name": "default", "replicas": 1, "copysets": 1}, {"name": "hdd", "replicas": 1, "copysets": 2}]
     added = [{"path": f"/hdd{number}", "size": "512Mi", "pool": "hdd"} for number in range(count)]
     storage = {"pools": pools if count else pools[:1], "directories": [{"path": "/d", "size": "512Mi"}, *added]}
-    await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": {"storage": storage}})
+    await site.kube.patch(CurveCluster, "files", site.namespace, {"spec": {"storage": storage}})
 
 
 DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
@@ -468,7 +476,7 @@ async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
     await quotas.create(await site.cluster(), "shared", "before", max_bytes=GiB)
     before = await lifecycle.usage(await site.cluster(), "shared")
     storage = {"nodes": [FIRST_NODE, {"name": "n1"}, {"name": "n2"}]}
-    await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": {"storage": storage}})
+    await site.kube.patch(CurveCluster, "files", site.namespace, {"spec": {"storage": storage}})
     status = await site.until(names.KIND, "files", lambda status: condition(status, "ZonesSpread")["status"] == "True")
     assert [item["node"] for item in status["metaservers"]] == ["n0", "n1", "n2"]
     nodes = {item["id"]: item["node"] for item in (*status["disks"], *status["metaservers"])}
@@ -540,9 +548,9 @@ async def test_file_system_in_s3_is_created_used_and_fully_deleted(
     assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 1
 
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
-    await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
+    await site.kube.patch(CurveFilesystem, "shared", site.namespace, confirmed)
     await site.until(names.KIND, "files", gone)
-    assert await site.kube.list_custom(FILESYSTEM, site.namespace) == []
+    assert await list_manifests(site.kube, CurveFilesystem, site.namespace) == []
     for api, kind in (("v1", "Service"), ("v1", "ConfigMap"), ("apps/v1", "StatefulSet")):
         assert await site.left(api, kind) == []
 
@@ -619,9 +627,9 @@ async def test_second_store_is_added_drained_and_deleted(
     async with lifecycle.admin_access(cluster, "shared") as (grant, _):
         await grant.stores(cluster).client(1).put(name, b"data")
 
-    await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, {"spec": {"objectServer": {"stores": 1}}})
+    await site.kube.patch(CurveFilesystem, "shared", site.namespace, {"spec": {"objectServer": {"stores": 1}}})
     await until_stores(1)
-    assert "shared-objects-1" not in await site.left("apps/v1", "Deployment")
+    assert "shared-objects-1" not in await site.left(Deployment)
     (trashed,) = (await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries
     assert trashed.original_path == "/object-stores/shared.1"
     async with lifecycle.admin_access(cluster, "shared") as (grant, _):
@@ -642,21 +650,21 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
     cluster = await site.cluster()
     # This has the same effect as restoring an older etcd backup.
     await lifecycle.delete(cluster, "lost", leave_objects=True, leave_metadata=True)
-    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, {"status": None}, subresource="status")
+    await site.kube.patch(CurveFilesystem, "lost", site.namespace, {"status": None}, subresource="status")
     await site.delete(FILESYSTEM, "lost")
     status = await site.until(FILESYSTEM, "lost", lambda status: not status or condition(status, "DeletionBlocked"))
-    assert {"lost-objects", "stuck-objects"} <= set(await site.left("apps/v1", "Deployment"))
+    assert {"lost-objects", "stuck-objects"} <= set(await site.left(Deployment))
     assert "the MDS has no record" in status["message"]
-    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, confirmed["lost"])
+    await site.kube.patch(CurveFilesystem, "lost", site.namespace, confirmed["lost"])
     await site.until(FILESYSTEM, "lost", gone)
 
     monkeypatch.setattr(lifecycle, "_REQUEST_TIMEOUT", 2.0)
     paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
-    await site.kube.patch(names.API, names.KIND, "files", site.namespace, paused)
-    for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
-        await site.kube.delete("apps/v1", "StatefulSet", name, site.namespace)
+    await site.kube.patch(CurveCluster, "files", site.namespace, paused)
+    for name in [name for name in await site.left(StatefulSet) if "-ms-" in name][:2]:
+        await site.kube.delete(StatefulSet, name, site.namespace)
     await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "MetadataReady")["status"] == "False")
-    await site.kube.patch(names.API, FILESYSTEM, "stuck", site.namespace, confirmed["stuck"])
+    await site.kube.patch(CurveFilesystem, "stuck", site.namespace, confirmed["stuck"])
     await site.delete(FILESYSTEM, "stuck")
     status = await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "Reconciled")["status"] == "False")
     assert status["message"].endswith("curve fs delete stuck --yes --leave-metadata --leave-objects"), status["message"]

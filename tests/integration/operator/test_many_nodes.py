@@ -13,9 +13,10 @@ import aiohttp
 import pytest
 import yaml
 
-from curve_operator import names
+from curve_kube.objects.core import Node
+from curve_kube.objects.custom import CurveCluster
 from curve_operator.api import crd, kinds
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from curve_storage.units import MiB, parse_size
 from tests.support.control_plane import ControlPlane
 from tests.support.fake_cluster import Operator, fake_cluster, settled
@@ -62,7 +63,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
         async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
             for index in range(NODES):
-                await kube.create(node(index))
+                await kube.create(Node, node(index))
             await cluster.apply({"storage": {"nodeSelector": {}, "devices": [{"name": "nvme1n1"}]}})
             began = time.monotonic()
             async with cluster.operator("first", "curve:1") as first:
@@ -88,7 +89,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
 
                 before = await after(1)
                 mark = {"metadata": {"annotations": {"woken": "1"}}}
-                woken = await kube.patch(names.API, names.KIND, "curve", cluster.namespace, mark)
+                woken = await kube.patch(CurveCluster, "curve", cluster.namespace, mark)
                 idle = await after(before["rounds_total"] + 1)
             resource = await cluster.resource()
     rounds = idle["rounds_total"] - before["rounds_total"]

@@ -20,13 +20,15 @@ from curve_csi.fs import mount_access
 from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.main import Driver
 from curve_csi.options import parse
-from curve_kube import client, credentials
+from curve_kube import credentials
+from curve_kube.client import KubeClient
 from curve_kube.credentials import from_service_account
 from curve_kube.direct import DirectConnection
+from curve_kube.objects.access import CertificateSigningRequest
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.kube.client import KubeClient, connect
+from curve_operator.kube.connection import connect
 from curve_operator.kube.secrets import encode
 from curve_operator.pki import authority
 from curve_storage.client import node_certificate
@@ -79,15 +81,15 @@ class CertificateHarness:
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
-    def api(self, account: str, bound_to: str = "") -> client.KubeClient:
+    def api(self, account: str, bound_to: str = "") -> KubeClient:
         cluster = self.config["clusters"][0]["cluster"]
         directory = self.folder / f"{account}-{bound_to}"
         directory.mkdir(exist_ok=True)
         (directory / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
         (directory / "token").write_text(self.token(account, bound_to))
-        return client.KubeClient(DirectConnection(from_service_account(cluster["server"], directory), short_lived=True))
+        return KubeClient(DirectConnection(from_service_account(cluster["server"], directory), short_lived=True))
 
-    def plugin(self, api: client.KubeClient, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
+    def plugin(self, api: KubeClient, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
         now = datetime.now(UTC) + timedelta(days=days)
         return NodeCertificate(api, node, signer, self.folder / "client.yaml", self.folder / node, lambda: now)
 
@@ -172,9 +174,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
     finally:
         serving.cancel()
 
-    nowhere = client.KubeClient(
-        DirectConnection(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True)
-    )
+    nowhere = KubeClient(DirectConnection(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True))
     # A restarted plugin with a valid certificate does not need the API server.
     await site.plugin(nowhere, "n0").renew_if_needed()
     late = site.plugin(nowhere, "n0", days=85)
@@ -185,9 +185,10 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
     requests = json.loads(site.plane.kubectl("get", "csr", "-o", "json").stdout)["items"]
     waiting = {each["spec"]["signerName"]: each["metadata"]["name"] for each in requests}
     approval = {"status": {"conditions": [{"type": "Approved", "status": "True"}]}}
-    kind = ("certificates.k8s.io/v1", "CertificateSigningRequest")
     with pytest.raises(PermissionDenied):
-        await operator.patch(*kind, waiting["example.com/other"], "", approval, subresource="approval")
+        await operator.patch(
+            CertificateSigningRequest, waiting["example.com/other"], "", approval, subresource="approval"
+        )
     with pytest.raises(PermissionDenied, match="403"):
         await first.read(f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
 
@@ -249,9 +250,7 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
     mds = cast(Any, SimpleNamespace(filesystems=SimpleNamespace(List=listing, Publish=publish)))
     blind = asyncio.create_task(
         mount_access.MountAccessPublisher(
-            client.KubeClient(
-                DirectConnection(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True)
-            ),
+            KubeClient(DirectConnection(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True)),
             mds,
             "fs",
         ).run()

@@ -10,15 +10,17 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import scale_in
 from tests.support.builds import CURRENT_BUILD, previous_build
 from tests.support.cluster_edits import BASE, EDITS, PROBLEM, Edit
 from tests.support.control_plane import ControlPlane
 from tests.support.fake_cluster import FakeCluster, fake_cluster, settled
+from tests.support.kube_objects import list_manifests
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 TWO_DISKS = {
@@ -47,7 +49,7 @@ def one_at_a_time(cluster: FakeCluster) -> list[tuple[str, str]]:
 
 
 async def images(cluster: FakeCluster) -> set[str]:
-    pods = await cluster.kube.list("v1", "Pod", cluster.namespace, f"{names.LABEL_COMPONENT}!=etcd")
+    pods = await list_manifests(cluster.kube, Pod, cluster.namespace, f"{names.LABEL_COMPONENT}!=etcd")
     return {pod["spec"]["containers"][0]["image"] for pod in pods}
 
 

@@ -7,13 +7,19 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.controllers.cluster import observe
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.kube.client import connect
+from curve_operator.kube.connection import connect
 from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
 from curve_storage.errors import Unavailable
 from tests.support.control_plane import ControlPlane, kubelets, resource
+from tests.support.kube_objects import list_manifests
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 NAME = "claimed"
@@ -52,59 +58,59 @@ async def test_claims_outlive_their_pods_and_are_deleted_after_retirement(
     async with connect() as kube, asyncio.timeout(200):
         operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
 
-        async def existing(api: str, kind: str) -> dict[str, Any]:
-            found = (item["metadata"] for item in await kube.list(api, kind, "default", selector))
+        async def existing(kind: type[KubeObject]) -> dict[str, Any]:
+            found = (item["metadata"] for item in await list_manifests(kube, kind, "default", selector))
             return {each["name"]: each for each in found if not each.get("deletionTimestamp")}
 
         async def reconcile() -> dict[str, Any]:
             await operator.reconcile("default", NAME)
             await asyncio.sleep(0.1)
-            return dict((await kube.get(names.API, names.KIND, NAME, "default") or {}).get("status", {}))
+            return dict((await kube.get_manifest(CurveCluster, NAME, "default") or {}).get("status", {}))
 
         async def start_pods() -> None:
             async with kubelets(kube):
-                while len(await existing("v1", "Pod")) < 4:
+                while len(await existing(Pod)) < 4:
                     await reconcile()
                 for number, daemon in enumerate(DAEMONS, 1):
                     address = {"status": {"podIP": f"fd00::{number}", "podIPs": [{"ip": f"fd00::{number}"}]}}
-                    await kube.patch("v1", "Pod", f"{daemon}-0", "default", address, subresource="status")
+                    await kube.patch(Pod, f"{daemon}-0", "default", address, subresource="status")
                 while [disk.get("id") for disk in (await reconcile())["disks"]] != [1, 2, 3, 4]:
                     pass
 
         try:
             await start_pods()
-            claims = await existing("v1", "PersistentVolumeClaim")
+            claims = await existing(PersistentVolumeClaim)
             assert set(claims) == set(map(names.data_claim, DAEMONS))
-            await kube.delete("v1", "Pod", f"{DAEMONS[0]}-0", "default")
+            await kube.delete(Pod, f"{DAEMONS[0]}-0", "default")
             await start_pods()
             kubernetes.apply(resource(NAME, spec(3)))
             status = await reconcile()
             assert status["disks"][3]["state"] == "Removed"
             assert [each["status"] for each in status["conditions"] if each["type"] == "Reconciled"] == ["True"]
-            assert await existing("v1", "PersistentVolumeClaim") == claims
-            assert {each["generation"] for each in (await existing("apps/v1", "StatefulSet")).values()} == {1}
+            assert await existing(PersistentVolumeClaim) == claims
+            assert {each["generation"] for each in (await existing(StatefulSet)).values()} == {1}
 
             reported = mds_view(frozenset({4}))
             delete = kube.delete
 
-            async def fail_for_claims(api: str, kind: str, *arguments: Any, **options: Any) -> Any:
-                if kind == "PersistentVolumeClaim":
+            async def fail_for_claims(kind: type[KubeObject], *arguments: Any, **options: Any) -> Any:
+                if kind is PersistentVolumeClaim:
                     raise Unavailable("the API server is overloaded")
-                return await delete(api, kind, *arguments, **options)
+                return await delete(kind, *arguments, **options)
 
             with monkeypatch.context() as patch:
                 patch.setattr(kube, "delete", fail_for_claims)
                 await reconcile()
-            assert set(await existing("apps/v1", "StatefulSet")) == set(DAEMONS)
+            assert set(await existing(StatefulSet)) == set(DAEMONS)
             await reconcile()
-            assert set(await existing("apps/v1", "StatefulSet")) == set(DAEMONS[:3])
-            assert set(await existing("v1", "PersistentVolumeClaim")) == set(map(names.data_claim, DAEMONS[:3]))
+            assert set(await existing(StatefulSet)) == set(DAEMONS[:3])
+            assert set(await existing(PersistentVolumeClaim)) == set(map(names.data_claim, DAEMONS[:3]))
 
             kubernetes.apply(resource(NAME, spec(3, cleanupConfirm="Confirm")))
-            await kube.delete(names.API, names.KIND, NAME, "default")
+            await kube.delete(CurveCluster, NAME, "default")
             while await reconcile():
                 pass
-            assert not await existing("v1", "PersistentVolumeClaim")
+            assert not await existing(PersistentVolumeClaim)
         finally:
             await operator.close()
             kubernetes.kubectl("delete", "statefulsets", f"--selector={names.selector(NAME)}", "--wait=false")

@@ -19,6 +19,8 @@ import yaml
 from curve_csi import options
 from curve_csi.block import parameters as block_parameters
 from curve_csi.fs import parameters as fs_parameters
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem import objectserver
 from curve_operator.controllers.filesystem.settings import parse_filesystem
@@ -186,9 +188,9 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
         made += cluster_objects(cluster["spec"], "curve", rounds=1)
         for item in items:
             if item["kind"] == "CurveFilesystem":
-                assert parse_filesystem(item).problems == ()
-                wanted = parse_filesystem(item)
-                of = parse_cluster(cluster, default_image="i")
+                assert parse_filesystem(from_manifest(CurveFilesystem, item)).problems == ()
+                wanted = parse_filesystem(from_manifest(CurveFilesystem, item))
+                of = parse_cluster(from_manifest(CurveCluster, cluster), default_image="i")
                 text = objectserver.configuration(wanted, of, 7)
                 parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
             elif item["kind"] == "StorageClass":

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import helm_hooks
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
@@ -62,7 +64,11 @@ def test_platform_values_give_resources_that_the_operator_accepts(path: Path) ->
     cluster = only(objects, "CurveCluster")
     filesystem = only(objects, "CurveFilesystem")
     cluster["metadata"]["uid"] = filesystem["metadata"]["uid"] = "u"
-    assert parse_cluster(cluster, default_image="i").problems == parse_filesystem(filesystem).problems == ()
+    assert (
+        parse_cluster(from_manifest(CurveCluster, cluster), default_image="i").problems
+        == parse_filesystem(from_manifest(CurveFilesystem, filesystem)).problems
+        == ()
+    )
     assert len(cluster["spec"]["storage"]["directories"]) == (3 if "single" in path.name else 1)
 
 
@@ -117,7 +123,7 @@ def test_values_with_a_complete_reference_accept_a_digest() -> None:
     objects = rendered("curve", "curve", values)
     cluster = only(objects, "CurveCluster")
     cluster["metadata"]["uid"] = "u"
-    settings = parse_cluster(cluster, default_image="i")
+    settings = parse_cluster(from_manifest(CurveCluster, cluster), default_image="i")
     assert (settings.image, settings.problems) == (daemons, ()) and {store, keeper} <= images(objects)
 
 
@@ -225,11 +231,11 @@ def test_uninstall_hook_refuses_a_cluster_with_data_unless_confirmed(status: dic
     metadata = {"name": "curve", "namespace": "n"}
     cluster = {"metadata": metadata, "spec": {}, "status": status}
     with pytest.raises(FailedPrecondition, match="cannot delete CurveCluster curve"):
-        helm_hooks.check_unused(cluster)
-    helm_hooks.check_unused({**cluster, "status": {"volumes": 1, "storeVolumes": 1}})
-    helm_hooks.check_unused({**cluster, "spec": {"cleanupConfirm": "Confirm"}})
+        helm_hooks.check_unused(from_manifest(CurveCluster, cluster))
+    helm_hooks.check_unused(from_manifest(CurveCluster, {**cluster, "status": {"volumes": 1, "storeVolumes": 1}}))
+    helm_hooks.check_unused(from_manifest(CurveCluster, {**cluster, "spec": {"cleanupConfirm": "Confirm"}}))
     marks = {"annotations": {"operator.curve.io/confirm-deletion": "curve"}}
-    helm_hooks.check_unused({**cluster, "metadata": {**metadata, **marks}})
+    helm_hooks.check_unused(from_manifest(CurveCluster, {**cluster, "metadata": {**metadata, **marks}}))
 
 
 def test_rendering_without_a_cluster_omits_the_uninstall_job(default: Objects) -> None:
@@ -250,7 +256,7 @@ def test_rendering_without_a_cluster_omits_the_uninstall_job(default: Objects) -
 def test_uninstall_hook_acts_only_for_helm(statuses: dict[int, str], owner: str | None, allowed: bool) -> None:
     records = [{"version": str(version), "status": status} for version, status in statuses.items()]
     cluster = {"metadata": {"annotations": owner and {"meta.helm.sh/release-name": owner}}}
-    assert helm_hooks.is_uninstalling("curve", records, cluster) == allowed
+    assert helm_hooks.is_uninstalling("curve", records, from_manifest(CurveCluster, cluster)) == allowed
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,8 @@ import jsonschema
 import pytest
 import yaml
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from testkit.installation.helm_values import merged
 from tests.support import chart_objects
 from tests.support.chart_objects import CHART, CHARTS, PARTS, objects, only
@@ -90,13 +92,12 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
     from curve_operator.api import kinds as resources
     from curve_operator.controllers.cluster.observe import KINDS
     from curve_operator.controllers.filesystem.observe import KINDS as STORE_KINDS
-    from curve_operator.kube.client import RESOURCES
     from curve_operator.runtime.watches import OWNED
 
-    for api, kind in (*KINDS, *STORE_KINDS):
-        group = api.rpartition("/")[0]
+    for kind in (*KINDS, *STORE_KINDS):
+        group = kind.resource.api_version.rpartition("/")[0]
         for verb in ("list", "create", "patch", "delete"):
-            assert allowed(group, RESOURCES[api, kind], verb), (kind, verb)
+            assert allowed(group, kind.resource.plural, verb), (kind, verb)
     for group, _, plural in OWNED:
         assert allowed(group, plural, "watch"), plural
     for verb in ("get", "create", "update"):
@@ -340,7 +341,7 @@ def test_cluster_chart_renders_default_storage_class_and_valid_cluster() -> None
     from curve_operator.controllers.cluster.parse_spec import parse_cluster
 
     cluster["metadata"]["uid"] = "u"
-    assert parse_cluster(cluster, default_image="i").problems == ()
+    assert parse_cluster(from_manifest(CurveCluster, cluster), default_image="i").problems == ()
 
 
 def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:

@@ -12,6 +12,7 @@ from curve_storage.dashboard.backend import ActionKind
 from curve_storage.dashboard.view import _restrict_state
 from curve_storage.diagnosis import kube
 from curve_storage.errors import FailedPrecondition
+from tests.support.kube_objects import decoded
 from tests.support.protection import DAY, NOW, Tenants
 
 
@@ -47,9 +48,9 @@ def test_volume_snapshot_knows_the_name_of_its_backup() -> None:
         {"kind": "PersistentVolumeClaim", "metadata": {**metadata, "uid": "other"}, "spec": {}},
         {"kind": "VolumeSnapshot", "metadata": metadata, "spec": {"source": source}},
     ]
-    snapshots = inventory.convert(objects, "storage").snapshots
+    snapshots = inventory.convert(decoded(objects), "storage").snapshots
     assert [each.backup_name for each in snapshots] == ["snapshot-1234"]
-    assert inventory.convert([_reduce(each) for each in objects], "storage").snapshots == snapshots
+    assert inventory.convert([_reduce(each) for each in decoded(objects)], "storage").snapshots == snapshots
 
 
 def test_backup_gets_only_a_class_that_retains_it() -> None:
@@ -57,7 +58,7 @@ def test_backup_gets_only_a_class_that_retains_it() -> None:
     claim = tenants.add_claim(driver="curve")
     common = {"kind": "VolumeSnapshotClass", "driver": "curve", "parameters": {"type": "backup"}}
     classes = [{**common, "metadata": {"name": each.lower()}, "deletionPolicy": each} for each in ("Delete", "Retain")]
-    tenants.objects.snapshot_classes = inventory.convert(classes, "storage").snapshot_classes
+    tenants.objects.snapshot_classes = inventory.convert(decoded(classes), "storage").snapshot_classes
     assert _find_backup_class(claim, tenants.objects) == "retain"
     tenants.objects.snapshot_classes.pop()
     with pytest.raises(FailedPrecondition, match="deletionPolicy: Retain"):

@@ -14,6 +14,8 @@ import pytest
 import typer
 import yaml
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_kubectl import main as plugin
 from curve_kubectl import options as plugin_options
 from curve_storage.cli import main as cli
@@ -440,7 +442,9 @@ def test_documented_resources_match_the_crd_schemas() -> None:
                 continue
             jsonschema.validate(document, cluster_schema())
             resource = {**document, "metadata": {**document["metadata"], "uid": "0"}}
-            assert not parse_cluster(resource, default_image="curve:0").problems, block.where
+            assert not parse_cluster(from_manifest(CurveCluster, resource), default_image="curve:0").problems, (
+                block.where
+            )
             count += 1
     assert count >= 1
 
@@ -484,7 +488,7 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
             storage["directories"] = [{"percentage": 50}]
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
         jsonschema.Draft7Validator(cluster_schema()).validate({"spec": values["spec"]})
-        assert not parse_cluster(resource, default_image="curve:0").problems, block.where
+        assert not parse_cluster(from_manifest(CurveCluster, resource), default_image="curve:0").problems, block.where
         count += 1
     assert count >= 2
 

@@ -15,6 +15,8 @@ from curve_csi.block import io_limits
 from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
 from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.api.kinds import ALL
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from testkit.docs.documents import ROOT
@@ -58,7 +60,7 @@ def check_custom_resource(resource: dict[str, Any]) -> None:
     kind.spec.model_validate(resource["spec"])
     if kind.kind == "CurveCluster":
         stored = {**resource, "metadata": {**resource["metadata"], "uid": "0"}}
-        assert not parse_cluster(stored, default_image="curve:0").problems
+        assert not parse_cluster(from_manifest(CurveCluster, stored), default_image="curve:0").problems
 
 
 @pytest.mark.parametrize("path", MANIFESTS, ids=relative_name)

@@ -4,6 +4,8 @@ import jsonschema
 import pytest
 import yaml
 
+from curve_kube.objects.custom import CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_storage.objectstore.s3_options import validate
 from testkit.docs.documents import ROOT
@@ -17,6 +19,6 @@ def test_s3_example_is_valid(name: str, option: str) -> None:
     jsonschema.validate(resource, schema)
     assert resource["spec"]["s3"].keys() <= schema["properties"]["spec"]["properties"]["s3"]["properties"].keys()
     resource["spec"]["s3"].pop("secretRef", None)
-    options = parse_filesystem(resource).options(None)
+    options = parse_filesystem(from_manifest(CurveFilesystem, resource)).options(None)
     validate(options)
     assert option in options

@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
@@ -40,6 +43,7 @@ from curve_operator.model.observed import (
     PoolView,
     ready_since,
 )
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
@@ -86,13 +90,13 @@ class World:
 
     @property
     def settings(self) -> ClusterSettings:
-        return parse_cluster(self.resource, default_image=IMAGE)
+        return parse_cluster(from_manifest(CurveCluster, self.resource), default_image=IMAGE)
 
     def observed(self) -> ObservedCluster:
         return ObservedCluster(
-            self.resource,
-            self.objects,
-            self.pods,
+            from_manifest(CurveCluster, self.resource),
+            OwnedObjects(self.objects.values()),
+            [from_manifest(Pod, pod) for pod in self.pods],
             self.nodes,
             self.mds,
             self.volumes,
@@ -278,7 +282,7 @@ class World:
                     online=True,
                     state="normal",
                     format_percent=100,
-                    missed_heartbeats=ready_since(pod) is None,
+                    missed_heartbeats=ready_since(from_manifest(Pod, pod)) is None,
                     copysets=9 * pool,
                 )
             )

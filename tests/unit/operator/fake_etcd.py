@@ -97,7 +97,7 @@ class FakeEtcd:
         here = PlanContext(settings, observed, place_daemons(settings, observed), world.now)
         self.plan = Plan()
         if self.budgets:
-            plan_objects(self.plan, etcd.objects(here), observed.get)
+            plan_objects(self.plan, etcd.objects(here), observed.objects)
             plan_budget(here, self.plan)
         etcd.advance(here, self.plan, {})
         plan_etcd_cleanup(settings, observed, here.membership, self.plan)

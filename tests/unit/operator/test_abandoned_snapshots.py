@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import copy
+import json
 import tracemalloc
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.decoding import MalformedObject, from_json, from_manifest, require_complete
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconcile, retention
 from curve_storage.errors import Aborted, Unavailable
 
@@ -53,7 +59,7 @@ class Kubernetes:
         self.now += timedelta(days=1)
         claims = [plan.Claim("db", "pv", self.class_name, True)]
         observed = plan.Observed({self.class_name: plan.SnapshotClass()}, claims, [], ["pv"])
-        (snapshot,) = plan.plan_schedule(self.schedule, observed, self.now).create
+        (snapshot,) = plan.plan_schedule(from_manifest(CurveSnapshotSchedule, self.schedule), observed, self.now).create
         name = name or snapshot["metadata"]["name"]
         snapshot["metadata"].update(name=name, uid=name)
         spec = {
@@ -67,7 +73,7 @@ class Kubernetes:
         snapshot["status"] = {"readyToUse": True}
         status = {"readyToUse": True, "snapshotHandle": f"backup.{name}"}
         metadata = {"name": name, "annotations": {}, "creationTimestamp": retention.timestamp(self.now)}
-        metadata["resourceVersion"] = 1
+        metadata["resourceVersion"] = "1"
         self.objects[CONTENT][name] = {"metadata": metadata, "spec": spec, "status": status}
         self.data.add(name)
         return name
@@ -88,33 +94,41 @@ class Kubernetes:
     async def run_schedule(self) -> None:
         kube: Any = self
         self.schedule.setdefault("status", {})["lastScheduleTime"] = retention.timestamp(self.now)
-        volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
-        status = await reconcile._reconcile(kube, self.schedule, volumes, self.now)
+        volumes = {"pv": reconcile.BoundVolume("pv", "block", "h")}
+        schedule = reconcile.ListedSchedule(from_manifest(CurveSnapshotSchedule, self.schedule))
+        status = await reconcile._reconcile(kube, schedule, volumes, self.now)
         assert self.broken or (status.phase == "Active" and status.last_successful_time)
         self.schedule["status"] = status.model_dump(by_alias=True) | {"observedGeneration": 1}
 
-    async def list_custom(self, _kind: str, keep: Any) -> Any:
-        return [keep(each) for each in self.schedules]
-
-    async def list(self, _api: str, kind: str, *_: str, keep: Any = lambda item: item) -> Any:
-        if kind == "PersistentVolumeClaim":
-            return [keep({"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}})]
-        if kind == self.broken:
+    async def list(self, kind: Any, *_: str, strict: bool = False, **__: Any) -> AsyncIterator[Any]:
+        if kind is CurveSnapshotSchedule:
+            manifests = self.schedules
+        elif kind is PersistentVolumeClaim:
+            manifests = [{"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}]
+        elif kind.resource.kind == self.broken:
             raise Unavailable("the API server does not answer")
-        return [keep(each) for each in self.objects[kind].values()]
+        else:
+            manifests = [*self.objects[kind.resource.kind].values()]
+        for each in manifests:
+            item = from_json(kind, json.dumps(each).encode())
+            yield require_complete(item) if strict else item
 
-    async def get(self, _api: str, kind: str, name: str) -> Any:
-        if kind == CONTENT:
-            return copy.deepcopy(self.objects[kind].get(name))
-        return (
-            {"metadata": {"name": name, "annotations": CLASSES[name]}, "driver": "block"} if name in CLASSES else None
-        )
+    async def get(self, kind: Any, name: str) -> Any:
+        if kind is VolumeSnapshotContent:
+            found = self.objects[CONTENT].get(name)
+        else:
+            found = (
+                {"metadata": {"name": name, "annotations": CLASSES[name]}, "driver": "block"}
+                if name in CLASSES
+                else None
+            )
+        return from_manifest(kind, found) if found else None
 
-    async def patch(self, _api: str, kind: str, name: str, _namespace: str, body: Any) -> None:
-        item = self.objects[kind][name.removeprefix("snapcontent-")]
+    async def patch(self, object_type: Any, name: str, _namespace: str, body: Any, *, version: str = "") -> None:
+        item = self.objects[object_type.resource.kind][name.removeprefix("snapcontent-")]
         metadata = item["metadata"]
         changes = body["metadata"]
-        if changes.get("resourceVersion") not in (None, metadata.get("resourceVersion")):
+        if version and version != metadata["resourceVersion"]:
             raise Aborted("the object has been modified")
         for field in ("annotations", "labels"):
             merged = metadata.get(field, {}) | changes.get(field, {})
@@ -122,7 +136,8 @@ class Kubernetes:
         item["spec"].update(body.get("spec", {}))
         assert "spec" not in body or name not in self.objects[SNAPSHOT], "a tenant could delete the backup now"
 
-    async def delete(self, _api: str, kind: str, name: str, _namespace: str = "") -> None:
+    async def delete(self, object_type: Any, name: str, _namespace: str = "") -> None:
+        kind = object_type.resource.kind
         if kind == SNAPSHOT and name in self.held:
             self.objects[kind][name]["metadata"]["deletionTimestamp"] = retention.timestamp(self.now)
             return
@@ -134,7 +149,7 @@ class Kubernetes:
     def exempt(self, name: str) -> None:
         metadata = self.objects[CONTENT][name]["metadata"]
         metadata["annotations"][NEVER_EXPIRE] = "true"
-        metadata["resourceVersion"] += 1
+        metadata["resourceVersion"] += "1"
 
     def set_failed(self, name: str) -> None:
         self.objects[SNAPSHOT][name]["status"] = {"error": {"message": "the bucket is unreachable"}}
@@ -238,9 +253,9 @@ async def test_backup_can_be_kept_while_the_sweep_that_would_delete_it_is_runnin
     await site.run(30)
     patch = site.patch
 
-    async def annotate_first(*arguments: Any) -> None:
+    async def annotate_first(*arguments: Any, **options: Any) -> None:
         site.objects[CONTENT][site.first]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
-        await patch(*arguments)
+        await patch(*arguments, **options)
 
     site.patch = annotate_first
     assert await site.run(2)
@@ -337,16 +352,16 @@ async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(mome
     site.held, patch = {site.first}, site.patch
     await site.run_schedule()
 
-    async def exempt_first(*arguments: Any) -> None:
+    async def exempt_first(*arguments: Any, **options: Any) -> None:
         if "spec" in arguments[-1]:
             site.exempt(site.first)
-        await patch(*arguments)
+        await patch(*arguments, **options)
 
     site.patch = exempt_first
     if moment == "before the sweep":
         site.exempt(site.first)
     site.held = set()
-    await site.delete("", SNAPSHOT, site.first)
+    await site.delete(VolumeSnapshot, site.first)
     with suppress(Aborted):
         await site.run(1)
     assert site.first in await site.run(40)
@@ -362,9 +377,9 @@ async def test_backup_that_seemed_to_have_failed_but_is_complete_stays_as_an_aba
     await site.run_schedule()
     status["readyToUse"] = moment != "during the sweep"
 
-    async def complete_first(api: str, kind: str, name: str) -> Any:
-        status["readyToUse"] |= kind == CONTENT
-        return await get(api, kind, name)
+    async def complete_first(kind: Any, name: str) -> Any:
+        status["readyToUse"] |= kind is VolumeSnapshotContent
+        return await get(kind, name)
 
     site.get = complete_first
     assert site.first not in site.objects[SNAPSHOT] and site.first in await site.run(30)
@@ -389,11 +404,11 @@ async def test_expiry_that_is_interrupted_at_any_step_ends_later(step: int, take
     site.broken = "one request"
 
     def interrupted(change: Any) -> Any:
-        async def call(*arguments: Any) -> None:
+        async def call(*arguments: Any, **options: Any) -> None:
             is_progress = abandoned.ANNOTATION_ABANDONED in str(arguments[-1])
             fails = not is_progress and next(steps) == step
             if takes_effect or not fails:
-                await change(*arguments)
+                await change(*arguments, **options)
             if fails:
                 raise Unavailable("the API server does not answer")
 
@@ -427,12 +442,13 @@ async def test_sweep_that_began_before_the_days_were_raised_does_not_lower_them(
     await site.run(1)
     list_objects = site.list
 
-    async def raise_first(api: str, kind: str, *arguments: str, keep: Any) -> Any:
-        if kind == CONTENT:
+    async def raise_first(kind: Any, *arguments: str, **options: Any) -> AsyncIterator[Any]:
+        if kind is VolumeSnapshotContent:
             site.schedule["metadata"]["generation"] = 2
             site.schedule["spec"]["keepDeletedDays"] = 90
             await site.run_schedule()
-        return await list_objects(api, kind, *arguments, keep=keep)
+        async for each in list_objects(kind, *arguments, **options):
+            yield each
 
     kube: Any = site
     kube.list = raise_first
@@ -451,13 +467,33 @@ async def test_generation_is_observed_only_when_the_raised_days_are_recorded(req
     kube: Any = site
     working = getattr(site, request_name)
     api = AsyncMock()
-    volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
-    failing = AsyncMock(side_effect=Unavailable("the API server does not answer"))
+    volumes = {"pv": reconcile.BoundVolume("pv", "block", "h")}
+    failing = Mock(side_effect=Unavailable("the API server does not answer"))
     for request, generation in ((failing, 1), (working, 2)):
         setattr(site, request_name, request)
-        status = await reconcile._reconcile(kube, site.schedule, volumes, site.now)
-        await reconcile._publish(api, site.schedule, status, site.now)
+        schedule = from_manifest(CurveSnapshotSchedule, site.schedule)
+        status = await reconcile._reconcile(kube, reconcile.ListedSchedule(schedule), volumes, site.now)
+        await reconcile._publish(api, schedule, status, site.now)
         site.schedule.update(api.patch.await_args.args[-1])
         assert site.schedule["status"]["observedGeneration"] == generation
     site.delete_namespace()
     assert await site.run(90)
+
+
+async def test_volume_that_cannot_be_decoded_is_not_taken_for_a_deleted_one() -> None:
+    site = Kubernetes()
+    site.schedules = []
+    site.objects["PersistentVolume"]["pv"]["status"] = {"phase": ["Bound"]}
+    with pytest.raises(MalformedObject):
+        await site.run(40)
+    assert site.first in site.objects[SNAPSHOT]
+
+
+async def test_backup_is_kept_while_a_content_that_may_import_it_cannot_be_decoded() -> None:
+    site = Kubernetes()
+    site.delete_namespace()
+    spec = {"source": {"snapshotHandle": f"backup.{site.first}"}, "driver": 1}
+    site.objects[CONTENT]["imported"] = {"metadata": {"name": "imported"}, "spec": spec}
+    with pytest.raises(MalformedObject):
+        await site.run(40)
+    assert site.first in site.data

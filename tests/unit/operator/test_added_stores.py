@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_kube.objects.custom import CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.filesystem.actions import (
     AddStore,
     CreateVolume,
@@ -145,7 +147,7 @@ def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_sto
         replace(RECORD, name="copied", stores=moved.with_phase(0, StorePhase.MOVED)),
         replace(RECORD, name="guest", store="s3://elsewhere", stores=TWO),
     ]
-    desired = parse_filesystem(place.resource)
+    desired = parse_filesystem(from_manifest(CurveFilesystem, place.resource))
     report(place, TWO, sharing=tuple(each for each in others if shares_store(desired, each)))
     place.delete(confirmed=True)
     deleted = [call.name for call in place.step().calls if isinstance(call, DeleteFilesystem)]
@@ -159,7 +161,9 @@ def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_sto
 def test_guest_is_recognized_under_every_name_of_the_service(place: FilesystemHarness, domain: str, kept: bool) -> None:
     guest = replace(RECORD, name="guest", store=f"curve://shared-objects-1{domain}:6900")
     scale(place, 1)
-    report(place, REMOVED, guests=find_guests(parse_filesystem(place.resource), [guest]))
+    report(
+        place, REMOVED, guests=find_guests(parse_filesystem(from_manifest(CurveFilesystem, place.resource)), [guest])
+    )
     assert calls(place) + calls(place) == ([] if kept else [DeleteVolume])
 
 

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube.rest import RestClient
+from curve_kube.client import KubeClient
+from curve_kube.direct import DirectConnection
 from curve_operator.controllers.snapshot_schedule import abandoned, reconcile, retention
-from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered
+from tests.support.kube_objects import decoded
 from tests.support.service_account import without_tls
 
 LABEL = ("PATCH", "snapcontent-uid1")
@@ -55,12 +56,12 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.method != "GET":
             changes.append(((request.method, request.url.name), await request.json()))
-        reply = replies.get(request.url.name, {})
+        reply = replies.get(request.url.name, {"items": []})
         return web.json_response(reply, status=404 if reply is None else 200)
 
     async with test_utils.RawTestServer(answer) as server:
-        api = RestClient(without_tls(server.port), short_lived=True)
-        await reconcile.reconcile_all(KubeClient(api), datetime(2027, 1, day, 12, tzinfo=UTC))
+        connection = DirectConnection(without_tls(server.port), short_lived=True)
+        await reconcile.reconcile_all(KubeClient(connection), datetime(2027, 1, day, 12, tzinfo=UTC))
     return changes
 
 
@@ -99,7 +100,7 @@ async def test_each_claim_gets_the_class_of_its_driver_and_a_missing_companion_i
     ]
     lists = {"persistentvolumes": {"items": volumes}, "persistentvolumeclaims": {"items": claims}}
     *created, last = [body for _, body in await reconciled(name, 3, {**classes, **lists, missing: None})]
-    assert {each.volume: each.class_name for each in map(retention.parse_snapshot, created)} == expected
+    assert {each.volume: each.class_name for each in map(retention.parse_snapshot, decoded(created))} == expected
     assert last["status"]["phase"] == ("Failing" if missing else "Active") and missing in last["status"]["message"]
 
 

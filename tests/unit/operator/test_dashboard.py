@@ -7,9 +7,9 @@ from typing import Any
 from cryptography import x509
 
 from curve_operator.controllers.cluster.deletion import running_pods
-from curve_operator.kube.secrets import data
 from curve_operator.model.observed import NO_MDS
 from tests.support.chart_objects import rendered
+from tests.support.kube_objects import secret_value
 
 DEPLOYMENT = ("Deployment", "demo-dashboard")
 SECRET = ("Secret", "demo-dashboard-tls")
@@ -40,7 +40,7 @@ def test_pod_has_only_a_viewer_certificate_unless_actions_are_enabled(world: Any
         world.step()
         (volume,) = world.objects[DEPLOYMENT]["spec"]["template"]["spec"]["volumes"]
         (secret,) = [each["secret"]["name"] for each in volume["projected"]["sources"] if "secret" in each]
-        extensions = x509.load_pem_x509_certificate(data(world.objects["Secret", secret], "tls.crt")).extensions
+        extensions = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", secret], "tls.crt")).extensions
         assert [each.value for each in extensions.get_extension_for_class(x509.SubjectAlternativeName).value] == [role]
 
 

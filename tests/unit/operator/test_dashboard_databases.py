@@ -10,6 +10,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.dashboard import databases
 from curve_storage.diagnosis.kube import Database, DatabaseMember
@@ -39,7 +41,7 @@ async def release(chart: str, port_names: list[str], *replies: str) -> Database:
         servers = [await stack.enter_async_context(RawTestServer(partial(reply, text))) for text in replies]
         ports = [[{"name": name, "containerPort": server.port} for name in port_names] for server in servers]
         pods = [{**pod, "spec": {"containers": [{"ports": each}]}} for each in [*ports, []]]
-        (database,) = await databases.fetch_databases(pods)
+        (database,) = await databases.fetch_databases([from_manifest(Pod, pod) for pod in pods])
     return database
 
 

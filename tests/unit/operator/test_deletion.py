@@ -142,7 +142,7 @@ class TestDeletion:
         assert len(jobs) == 2 and "DataRemoved" not in {item.type for item in world.status().conditions}
         for job in jobs:
             job["status"] = {"conditions": [{"type": "Complete", "status": "True"}]}
-        before = world.resource["status"]
+        before = world.status()
         world.step()
         events = {event.reason: event for event in transitions(before, world.status())}
         event = events["DataNotRemoved"]

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from curve_operator.kube.secrets import data
 from curve_storage.mds.config import MdsConfig
 from curve_storage.startup.config import load
+from tests.support.kube_objects import secret_value
 
 MEMBERS = [f"demo-etcd-{letter}" for letter in "abc"]
 OTHERS = ["demo-admin-tls", "demo-chunkserver-tls", "demo-mds-tls"]
 
 
 def trusts(one: Any, other: Any) -> bool:
-    issuer = x509.load_pem_x509_certificate(data(other, "tls.crt")).issuer
-    return issuer in [each.subject for each in x509.load_pem_x509_certificates(data(one, "ca.crt"))]
+    issuer = x509.load_pem_x509_certificate(secret_value(other, "tls.crt")).issuer
+    return issuer in [each.subject for each in x509.load_pem_x509_certificates(secret_value(one, "ca.crt"))]
 
 
 def let_in(world: Any) -> list[str]:
@@ -120,5 +120,5 @@ def test_expired_ca_is_replaced_although_no_member_is_ready(world: Any) -> None:
             # A StatefulSet's new revision becomes current only after its pod is ready.
             world.objects["StatefulSet", name]["status"]["updateRevision"] = "newer"
         world.later(hours=9)
-    certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", "demo-etcd-tls"], "tls.crt"))
+    certificate = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", "demo-etcd-tls"], "tls.crt"))
     assert certificate.not_valid_after_utc > world.now

@@ -21,7 +21,7 @@ ETCD_MEMBERS = ("demo-etcd-a", "demo-etcd-b", "demo-etcd-c")
 
 def reconcile(world: Any) -> list[tuple[str, str]]:
     """Run one reconcile, check that phase and health agree, and return the type and reason of each event."""
-    before = world.resource.get("status", {})
+    before = world.status() if "status" in world.resource else None
     world.step()
     status = world.status()
     assert (status.phase, status.health) != ("Ready", "Unavailable")
@@ -84,7 +84,7 @@ def test_installation_stays_creating_without_warnings_until_the_metaservers_serv
     world.run_all()
     world.register(pool=True, pools=(PoolView("default", 3, 6, 6, 1, 0), PoolView(names.META_POOL, 3, 6, 6, 1, 0)))
     events += reconcile(world)
-    assert events == [("Normal", "ClusterCreating"), ("Normal", "ClusterReady")]
+    assert events == [("Normal", "ClusterPending"), ("Normal", "ClusterCreating"), ("Normal", "ClusterReady")]
 
 
 def test_invalid_spec_and_its_correction_produce_one_event_each(world: Any) -> None:
@@ -113,7 +113,7 @@ def test_file_system_with_an_unreachable_cluster_produces_one_warning_and_one_re
     place.step()
     events = []
     for reported in (ReportedState(error="the MDS is unreachable"), ready):
-        before = place.status.model_dump(mode="json", by_alias=True)
+        before = place.status
         place.answers = reported
         place.step()
         events += [(event.type, event.reason) for event in transitions(before, place.status)]

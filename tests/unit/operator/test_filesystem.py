@@ -8,6 +8,10 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.storage import PersistentVolume
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import (
     AddPartitions,
@@ -102,7 +106,11 @@ def test_partitions_follow_the_metaservers_or_the_spec_and_are_never_removed(mad
 
 
 def test_usage_change_does_not_trigger_reconcile() -> None:
-    news = FilesystemEventFilter()
+    needs_reconcile = FilesystemEventFilter()
+
+    def news(manifest: Manifest, *, deleted: bool) -> bool:
+        return needs_reconcile(from_manifest(CurveFilesystem, manifest), deleted=deleted)
+
     metadata = {"uid": "u", "generation": 1}
     assert news({"metadata": metadata}, deleted=False)
     assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
@@ -229,4 +237,4 @@ class TestDeletion:
 )
 def test_persistent_volumes_are_matched_to_their_filesystem(handle: str, expected: bool) -> None:
     csi = {"driver": "fs.csi.curve.io", "volumeHandle": handle}
-    assert is_in_filesystem({"spec": {"csi": csi}}, "c-1", "shared") is expected
+    assert is_in_filesystem(from_manifest(PersistentVolume, {"spec": {"csi": csi}}), "c-1", "shared") is expected

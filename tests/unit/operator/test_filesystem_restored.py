@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.filesystem import observe
 from curve_operator.controllers.filesystem.actions import CreateFilesystem, CreateVolume
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem, ReportedState, StoreVolume
@@ -100,8 +102,10 @@ class Mds:
 async def asked(state: metadata_pb2.State | CurveError, spec: dict[str, Any] = S3) -> ReportedState:
     resource = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": spec}
     anything: Any = Mds(state)
-    seen = ObservedFilesystem(resource, {"status": {"clusterId": "c-1"}}, None, ReportedState())
-    return await observe._query_cluster(anything, parse_filesystem(resource), seen)
+    seen = ObservedFilesystem(
+        from_manifest(CurveFilesystem, resource), CurveCluster(status={"clusterId": "c-1"}), None, ReportedState()
+    )
+    return await observe._query_cluster(anything, parse_filesystem(from_manifest(CurveFilesystem, resource)), seen)
 
 
 @pytest.mark.parametrize("spec", [S3, {}])

@@ -14,15 +14,21 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube.rest import RestClient
+from curve_kube.client import KubeClient, WatchEvent
+from curve_kube.direct import DirectConnection
+from curve_kube.objects.access import CertificateSigningRequest
+from curve_kube.objects.core import Node
+from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolume
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.snapshot_schedule import reconcile, retention
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
-from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import ReconcileResult, WorkQueue
 from curve_storage.clock import SystemClock
 from curve_storage.dashboard.backend import User
 from curve_storage.units import KiB, MiB
+from tests.support.fake_api_server import FakeApiServer
 from tests.support.service_account import without_tls
 
 
@@ -35,8 +41,8 @@ async def test_name_cannot_change_the_path_or_the_query_of_a_request() -> None:
 
     possible, impossible = ["?watch=1&timeoutSeconds=1", "a#b", "a b\n", "é"], ["..", ".", "a/b", "%zz", "a" * 10_000]
     async with test_utils.RawTestServer(answer) as server:
-        kube = KubeClient(RestClient(without_tls(server.port), short_lived=True))
-        found = [await kube.get("v1", "Node", name) for name in possible + impossible]
+        kube = KubeClient(DirectConnection(without_tls(server.port), short_lived=True))
+        found = [await kube.get_manifest(Node, name) for name in possible + impossible]
     assert found == [{}] * len(possible) + [None] * len(impossible)
     assert received == [(f"/api/v1/nodes/{name}", {}) for name in possible]
 
@@ -45,19 +51,22 @@ async def test_malformed_certificate_request_does_not_affect_the_next(monkeypatc
     good = {"metadata": {"name": "good"}, "spec": {"signerName": "operator.curve.io/system.curve"}}
     processed = asyncio.Event()
 
-    async def watch(*_: Any) -> AsyncIterator[Any]:
+    async def watch(*_: Any, **__: Any) -> AsyncIterator[Any]:
+        for ignored in ("BOOKMARK", "DELETED"):
+            yield WatchEvent(ignored, from_manifest(CertificateSigningRequest, good))
+        assert not processed.is_set()
         for each in ({"metadata": {"name": "empty"}}, {**good, "metadata": {"name": "unreadable"}}, good):
-            yield each
+            yield WatchEvent("ADDED", from_manifest(CertificateSigningRequest, each))
         await asyncio.Event().wait()
 
-    async def get(_api: str, _kind: str, name: str) -> Any:
+    async def get(_kind: Any, name: str) -> Any:
         return {"good": good}[name]
 
     async def process(*_: Any) -> None:
         processed.set()
 
     monkeypatch.setattr(node_certificates, "process_request", process)
-    kube: Any = SimpleNamespace(watch=watch, get=get)
+    kube: Any = SimpleNamespace(watch=watch, get_manifest=get)
     serving = asyncio.create_task(node_certificates.serve(kube, []))
     await asyncio.wait_for(processed.wait(), 10)
     assert serving.cancel()
@@ -81,24 +90,23 @@ async def test_label_of_a_cluster_that_does_not_exist_causes_no_work() -> None:
 async def test_namespace_with_many_schedules_delays_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     schedules = [
         {
-            "metadata": {"namespace": each, "name": "daily", "generation": 1},
+            "metadata": {"namespace": each, "name": f"daily-{number}", "generation": 1},
             "spec": {"schedule": "@daily", "volumeSnapshotClassName": "absent"},
         }
-        for each in ["flood"] * 1000 + ["shop"]
+        for number, each in enumerate(["flood"] * 1000 + ["shop"])
     ]
     reconciled = []
 
-    async def patch(_api: str, _kind: str, _name: str, namespace: str, *_: Any, **__: Any) -> None:
+    async def patch(_kind: Any, _name: str, namespace: str, *_: Any, **__: Any) -> None:
         reconciled.append(namespace)
 
     # Writing a status takes one second.
     monkeypatch.setattr(reconcile, "time", SimpleNamespace(monotonic=lambda: len(reconciled)))
-    kube: Any = SimpleNamespace(
-        list_custom=lambda *_, **__: asyncio.sleep(0, schedules),
-        list=lambda *_, **__: asyncio.sleep(0, []),
-        get=lambda *_: asyncio.sleep(0),
-        patch=patch,
-    )
+    server = FakeApiServer()
+    server.add(CurveSnapshotSchedule, *schedules)
+    server.add(PersistentVolume)
+    kube = KubeClient(server)
+    monkeypatch.setattr(kube, "patch", patch)
     await reconcile.reconcile_all(kube, datetime.now(UTC))
     assert "shop" in reconciled and reconciled.count("flood") == reconcile.SECONDS_PER_NAMESPACE + 1
 
@@ -139,7 +147,7 @@ async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None
         return response
 
     async with test_utils.RawTestServer(answer) as server:
-        api = RestClient(without_tls(server.port))
+        api = DirectConnection(without_tls(server.port))
         now = datetime(2027, 1, 1, tzinfo=UTC)
         tracemalloc.start()
         try:
@@ -158,7 +166,7 @@ async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None
 async def test_access_reviews_for_many_namespaces_do_not_delay_an_administrator() -> None:
     reviewed = []
 
-    async def create(review: Any) -> Any:
+    async def create(_kind: Any, review: Any) -> Any:
         await asyncio.sleep(0)
         user = review["spec"]["user"]
         namespace = review["spec"]["resourceAttributes"]["namespace"]

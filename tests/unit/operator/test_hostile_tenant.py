@@ -14,6 +14,7 @@ from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.bundle import write_bundle
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState, Status
+from tests.support.kube_objects import decoded
 
 
 def collect(*events: dict[str, Any], size: str = "1") -> ClusterState:
@@ -24,7 +25,7 @@ def collect(*events: dict[str, Any], size: str = "1") -> ClusterState:
         "metadata": {"namespace": "shop", "name": "data"},
         "spec": {"storageClassName": "block", "resources": {"requests": {"storage": size}}},
     }
-    records = inventory.convert([storage_class, claim, *events], "system", {"CSIDriver": "not listed"})
+    records = inventory.convert(decoded([storage_class, claim, *events]), "system", {"CSIDriver": "not listed"})
     return assemble(ClusterState(time=1, status=Status(), largest_volume={"default": 100}), [], records)
 
 

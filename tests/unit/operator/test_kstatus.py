@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.status import build_status
@@ -21,9 +23,11 @@ def told(world: Any, error: Exception | None = None) -> str:
     world.carry_out(plan)
     made = build_status(settings, observed, plan, where, world.now)
     status = with_kstatus(
-        world.resource, error_status(ClusterStatus, world.resource, error, world.now) if error else made, world.now
+        from_manifest(CurveCluster, world.resource),
+        error_status(ClusterStatus, from_manifest(CurveCluster, world.resource), error, world.now) if error else made,
+        world.now,
     )
-    events = transitions(world.resource.get("status", {}), status)
+    events = transitions(world.status() if "status" in world.resource else None, status)
     assert not [event for event in events if event.reason.startswith(("Reconciling", "Stalled"))]
     world.resource["status"] = status.model_dump(mode="json", by_alias=True)
     return " ".join(

@@ -10,13 +10,16 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube import credentials
-from curve_kube import rest as client
-from curve_operator.kube.client import KubeClient, connect
+from curve_kube import credentials, direct
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Node
+from curve_kube.objects.pods import Pod
+from curve_operator.kube.connection import connect
 from curve_storage.errors import (
     ConfigError,
     Unavailable,
 )
+from tests.support.kube_objects import list_manifests
 from tests.support.service_account import after_a_minute, serving_context
 
 CONTINUE_TOKEN = "a+b/c=&d"
@@ -30,7 +33,10 @@ async def respond(request: web.BaseRequest) -> web.Response:
     if "watch" in request.query:
         types = ("ADDED", "BOOKMARK", "MODIFIED", "DELETED", "ERROR")
         return web.Response(
-            text="".join(json.dumps({"type": each, "object": {"message": each}}) + "\n" for each in types)
+            text="".join(
+                json.dumps({"type": each, "object": {"message": each, "metadata": {"name": each}}}) + "\n"
+                for each in types
+            )
         )
     if name == "pods":
         token = "" if "continue" in request.query else CONTINUE_TOKEN
@@ -57,38 +63,40 @@ async def kube(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 async def test_rotated_token_is_used_after_a_minute(
     kube: KubeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert (await kube.get("v1", "Node", "n0") or {})["token"] == "bearer first"
+    assert (await kube.get_manifest(Node, "n0") or {})["token"] == "bearer first"
     (tmp_path / "token").write_text("second")
     after_a_minute(monkeypatch)
-    assert (await kube.get("v1", "Node", "n0") or {})["token"] == "bearer second"
+    assert (await kube.get_manifest(Node, "n0") or {})["token"] == "bearer second"
 
 
 async def test_merge_patch_keeps_null_values(kube: KubeClient) -> None:
     body = {"metadata": {"annotations": {"removed": None}}}
-    echoed = await kube.patch("v1", "Pod", "p", "ns", body)
+    echoed = await kube.patch(Pod, "p", "ns", body)
     assert (echoed["type"], echoed["body"]) == ("application/merge-patch+json", body)
 
 
 async def test_list_encodes_the_selector_and_the_continue_token(kube: KubeClient) -> None:
-    first, second = await kube.list("v1", "Pod", "ns", "a/b=c,d in (e)")
+    first, second = await list_manifests(kube, Pod, "ns", "a/b=c,d in (e)")
     assert (first["labelSelector"], second["continue"]) == ("a/b=c,d in (e)", CONTINUE_TOKEN)
 
 
-async def test_watch_yields_only_existing_objects_until_an_error(kube: KubeClient) -> None:
-    events = kube.watch("v1", "Pod", "a=b", 1)
-    assert [await anext(events), await anext(events)] == [{"message": "ADDED"}, {"message": "MODIFIED"}]
-    with pytest.raises(Unavailable, match="watch failed: ERROR"):
+async def test_watch_yields_the_events_until_an_error(kube: KubeClient) -> None:
+    events = kube.watch(Pod, labels="a=b", seconds=1)
+    for expected in ("ADDED", "BOOKMARK", "MODIFIED", "DELETED"):
+        event = await anext(events)
+        assert (event.type, event.object.name) == (expected, expected)
+    with pytest.raises(Unavailable, match="ERROR"):
         await anext(events)
 
 
 async def test_read_gives_up_on_a_silent_server_sooner_than_a_list_or_a_change(
     kube: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "READ_TIMEOUT", 0.05)
+    monkeypatch.setattr(direct, "READ_TIMEOUT", 0.05)
     with pytest.raises(Unavailable, match="Timeout"):
-        await kube.get("v1", "Node", "slow")
-    assert (await kube.patch("v1", "Node", "slow", "", {"a": 1}))["body"] == {"a": 1}
-    assert await kube.list("v1", "Pod", "ns", "slow")
+        await kube.get_manifest(Node, "slow")
+    assert (await kube.patch(Node, "slow", "", {"a": 1}))["body"] == {"a": 1}
+    assert await list_manifests(kube, Pod, "ns", "slow")
 
 
 async def test_missing_credentials_are_a_configuration_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,8 @@ import pytest
 import typer
 from rich.console import Console
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
 from curve_kubectl.redaction import Redactor
@@ -51,6 +53,7 @@ PORTABLE = (
     "system.atomic_file",
     "system.headroom",
     "system.kernel",
+    "system.network",
     "telemetry.claims",
     "units",
 )
@@ -124,7 +127,9 @@ def test_commands_prefer_a_ready_controller_and_never_use_another_node() -> None
 
 def test_pod_with_curves_labels_in_another_namespace_is_not_scraped() -> None:
     pods = [driver_pod("n0", "volumehost"), driver_pod("n1", "volumehost", namespace="tenant")]
-    assert [(each.node, each.address) for each in inventory.find_targets(pods, "a")] == [("n0", "[fd00::1]:9100")]
+    assert [
+        (each.node, each.address) for each in inventory.find_targets([from_manifest(Pod, pod) for pod in pods], "a")
+    ] == [("n0", "[fd00::1]:9100")]
 
 
 # The clock of the user's computer is wrong by an hour, which must not matter.

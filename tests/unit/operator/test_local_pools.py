@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.core import Taint
 from curve_operator import names
 from curve_operator.clients import mds
 from curve_operator.model.actions import DeletePool, SetAdminState
@@ -141,7 +142,7 @@ def test_upgrade_passes_a_chunkserver_that_does_not_return_and_a_cordoned_node(w
 
 
 def test_chunkserver_is_not_restarted_while_a_taint_would_keep_its_new_pod_away(world: World) -> None:
-    world.nodes[1] = replace(world.nodes[1], taints=({"key": "dedicated", "effect": "NoSchedule"},))
+    world.nodes[1] = replace(world.nodes[1], taints=(Taint(key="dedicated", effect="NoSchedule"),))
     assert upgrade(world, "curve:2")[-3:] == [[LOCAL[0]], [LOCAL[2]], [LOCAL[3]]]
     assert world.status().phase == "Ready" and "taints of n1" in world.status().waiting_for[0]
     world.resource["spec"]["storage"]["placement"] = {"tolerations": [{"key": "dedicated", "operator": "Exists"}]}

@@ -24,6 +24,7 @@ from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState, Status
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse
+from tests.support.kube_objects import decoded
 
 Object = dict[str, Any]
 MOVE = Request("shop", "data", "curve-system", to_class="block", pod_spec={"containers": [{"image": "curve"}]})
@@ -700,7 +701,9 @@ def test_attributes_class_is_kept_only_within_one_driver(driver: str, expected: 
 
 def diagnose(cluster: Kubernetes) -> set[str]:
     objects = [each for each in cluster.objects.values() if each["kind"] != "Pod"]
-    state = assemble(ClusterState(time=1, status=Status()), [], inventory.convert(objects, MOVE.curve_namespace))
+    state = assemble(
+        ClusterState(time=1, status=Status()), [], inventory.convert(decoded(objects), MOVE.curve_namespace)
+    )
     return {finding.code for finding in derive_findings(state, namespaces=["shop", MOVE.curve_namespace])}
 
 

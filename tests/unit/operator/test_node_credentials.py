@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from curve_operator.kube.secrets import data
 from tests.support.chart_objects import only, rendered
+from tests.support.kube_objects import secret_value
 
 
 def templates(setting: str) -> dict[str, Any]:
@@ -20,7 +20,7 @@ def test_secret_that_nodes_mount_has_only_the_ca_certificates(world: Any) -> Non
     world.settle()
     secret = world.objects["Secret", "demo-client-tls"]
     assert set(secret["data"]) == {"ca.crt"}
-    assert data(secret, "ca.crt") == data(world.objects["Secret", "demo-admin-tls"], "ca.crt")
+    assert secret_value(secret, "ca.crt") == secret_value(world.objects["Secret", "demo-admin-tls"], "ca.crt")
 
 
 @pytest.mark.parametrize("off", ["csi.drivers.block=false", "csi.drivers.fs=false", "csi.logLevel=info"])

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.components.etcd import DEFAULT_IMAGE as DEFAULT_ETCD_IMAGE
 from curve_operator.controllers.cluster.parse_spec import LAST_APPLIED, parse_cluster
 from curve_operator.controllers.filesystem.settings import parse_filesystem
@@ -16,7 +18,7 @@ from curve_storage.errors import InvalidArgument
 
 def read(spec: dict[str, Any], annotations: dict[str, str] | None = None) -> ClusterSettings:
     metadata = {"name": "demo", "namespace": "curve", "uid": "u", "generation": 7, "annotations": annotations}
-    return parse_cluster({"metadata": metadata, "spec": spec}, default_image="curve:test")
+    return parse_cluster(from_manifest(CurveCluster, {"metadata": metadata, "spec": spec}), default_image="curve:test")
 
 
 def test_minimal_spec_gets_default_settings() -> None:
@@ -42,15 +44,21 @@ def test_fields_that_the_api_server_dropped_are_problems() -> None:
     fields = [problem.split('"')[1] for problem in read(stored, annotations).problems]
     assert fields == ["spec.data_dir", "spec.storage.devices.0.mount"]
     metadata = {"name": "shared", "namespace": "curve", "annotations": annotations}
-    assert 'unknown field "spec.storage"' in parse_filesystem({"metadata": metadata, "spec": {}}).problems[1]
+    assert (
+        'unknown field "spec.storage"'
+        in parse_filesystem(from_manifest(CurveFilesystem, {"metadata": metadata, "spec": {}})).problems[1]
+    )
 
 
 def test_dropped_field_does_not_stop_a_deployed_resource() -> None:
     annotations = {LAST_APPLIED: json.dumps({"spec": {"logDir": "/a"}})}
     metadata = {"name": "demo", "namespace": "curve", "uid": "u", "annotations": annotations}
     deployed = {"metadata": metadata, "status": {"clusterId": "c"}}
-    cluster = parse_cluster({**deployed, "spec": {"nodes": ["a"], "metaserver": {}}}, default_image="curve:test")
-    for settings in (cluster, parse_filesystem(deployed)):
+    cluster = parse_cluster(
+        from_manifest(CurveCluster, {**deployed, "spec": {"nodes": ["a"], "metaserver": {}}}),
+        default_image="curve:test",
+    )
+    for settings in (cluster, parse_filesystem(from_manifest(CurveFilesystem, deployed))):
         assert settings.problems == () and 'unknown field "spec.logDir"' in settings.notes[0]
 
 
@@ -143,6 +151,11 @@ def test_deletion_is_confirmed_by_spec_or_annotation_but_only_spec_enables_wipe(
 
 def test_pull_secrets_are_accepted_as_objects_or_plain_names(make_world: Any) -> None:
     spec = {"imagePullSecrets": [{"name": "one"}, "two"]}
-    assert parse_cluster(make_world(spec).resource, default_image="i").pull_secrets == ("one", "two")
+    assert parse_cluster(from_manifest(CurveCluster, make_world(spec).resource), default_image="i").pull_secrets == (
+        "one",
+        "two",
+    )
     with pytest.raises(InvalidArgument, match=r"imagePullSecrets.*write \{name: NAME\}"):
-        parse_cluster(make_world({"imagePullSecrets": [{"nam": "one"}]}).resource, default_image="i")
+        parse_cluster(
+            from_manifest(CurveCluster, make_world({"imagePullSecrets": [{"nam": "one"}]}).resource), default_image="i"
+        )

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from curve_kube.objects.core import Taint
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, compute_layout
@@ -12,7 +15,7 @@ from curve_operator.model.settings import ClusterSettings
 
 def settings(**spec: Any) -> ClusterSettings:
     metadata = {"name": "demo", "namespace": "curve", "uid": "u"}
-    return parse_cluster({"metadata": metadata, "spec": spec}, default_image="i")
+    return parse_cluster(from_manifest(CurveCluster, {"metadata": metadata, "spec": spec}), default_image="i")
 
 
 def place(there: list[Node], existing: list[ExistingDaemon] | None = None, **spec: Any) -> ClusterLayout:
@@ -69,8 +72,8 @@ def test_cordoned_and_tainted_nodes_keep_existing_chunkservers_but_get_no_new_on
     nodes = [
         *plain(3),
         Node("cordoned", {}, unschedulable=True),
-        Node("control", {}, taints=({"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"},)),
-        Node("soft", {}, taints=({"key": "x", "effect": "PreferNoSchedule"},)),
+        Node("control", {}, taints=(Taint(key="node-role.kubernetes.io/control-plane", effect="NoSchedule"),)),
+        Node("soft", {}, taints=(Taint(key="x", effect="PreferNoSchedule"),)),
     ]
     assert {slot.node for slot in place(nodes).slots} == {"n0", "n1", "n2", "soft"}
     existing = [ExistingDaemon(names.chunkserver_name("demo", "cordoned", "/d0"), "cordoned", "/d0", "cordoned")]

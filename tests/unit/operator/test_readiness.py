@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator.clients import readyz
 from curve_storage.telemetry.http import HttpEndpoint
 
@@ -24,12 +26,14 @@ async def test_not_ready_reason_is_fetched_only_from_running_unready_pods() -> N
     port = await endpoint.start()
     try:
         pods = [pod("a"), pod("b", ready=True), pod("c", phase="Pending")]
-        assert await readyz.fetch_readiness_errors(pods, port) == {"a": REASON}
+        assert await readyz.fetch_readiness_errors([from_manifest(Pod, pod) for pod in pods], port) == {"a": REASON}
         reasons[0] = None
-        assert await readyz.fetch_readiness_errors(pods, port) == {}
+        assert await readyz.fetch_readiness_errors([from_manifest(Pod, pod) for pod in pods], port) == {}
     finally:
         await endpoint.stop()
-    assert await readyz.fetch_readiness_errors(pods, port) == {}, "nobody listens there any more"
+    assert await readyz.fetch_readiness_errors([from_manifest(Pod, pod) for pod in pods], port) == {}, (
+        "nobody listens there any more"
+    )
 
 
 @pytest.mark.parametrize("external", [True, False])

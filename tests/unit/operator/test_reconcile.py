@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import ReconcileResult
 from curve_operator.runtime import namespaces
 from curve_operator.runtime.ownership import Ownership
@@ -54,36 +57,36 @@ class ApiInMemory(KubeClient):
     def condition(self, namespace: str, name: str, type_: str) -> dict[str, Any]:
         return next(item for item in self.status(namespace, name)["conditions"] if item["type"] == type_)
 
-    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> dict[str, Any] | None:
-        return copy.deepcopy(self.objects.get((kind, namespace, name)))
+    async def get(self, kind: Any, name: str, namespace: str = "") -> Any:
+        found = self.objects.get((kind.resource.kind, namespace, name))
+        return from_manifest(kind, copy.deepcopy(found)) if found else None
 
-    async def list(
-        self, api: str, kind: str, namespace: str = "", selector: str = "", **_: Any
-    ) -> list[dict[str, Any]]:
-        if kind in self.refuse:
-            raise self.refuse[kind]
-        wanted = dict(part.split("=") for part in selector.split(",") if part)
-        return [
-            copy.deepcopy(item)
-            for (its_kind, its_namespace, _), item in self.objects.items()
-            if its_kind == kind
-            and namespace in ("", its_namespace)
-            and wanted.items() <= (item["metadata"].get("labels") or {}).items()
-        ]
+    async def list(self, kind: Any, namespace: str = "", *, labels: str = "", **_: Any) -> AsyncIterator[Any]:
+        async for manifest in self.list_manifests(kind, namespace, labels=labels):
+            yield from_manifest(kind, manifest)
 
-    async def apply(self, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+    async def list_manifests(
+        self, kind: Any, namespace: str = "", *, labels: str = "", **_: Any
+    ) -> AsyncIterator[Manifest]:
+        if kind.resource.kind in self.refuse:
+            raise self.refuse[kind.resource.kind]
+        wanted = dict(part.split("=") for part in labels.split(",") if part)
+        for (its_kind, its_namespace, _name), item in [*self.objects.items()]:
+            is_selected = wanted.items() <= (item["metadata"].get("labels") or {}).items()
+            if its_kind == kind.resource.kind and namespace in ("", its_namespace) and is_selected:
+                yield copy.deepcopy(item)
+
+    async def apply(self, kind: Any, manifest: Manifest, manager: str) -> Manifest:
         return self.put(manifest)
 
-    async def create(self, manifest: dict[str, Any]) -> dict[str, Any]:
+    async def create(self, kind: Any, manifest: Manifest) -> Manifest:
         return self.put(manifest)
 
-    async def patch(
-        self, api: str, kind: str, name: str, namespace: str, body: Any, *, subresource: str = ""
-    ) -> dict[str, Any]:
-        item = self.objects.get((kind, namespace, name))
+    async def patch(self, kind: Any, name: str, namespace: str, changes: Manifest, **_: Any) -> Manifest:
+        item = self.objects.get((kind.resource.kind, namespace, name))
         if item is None:
             raise NotFound("gone")
-        for key, value in body.items():
+        for key, value in changes.items():
             item[key] = {**item.get(key, {}), **value}
         return copy.deepcopy(item)
 
@@ -222,18 +225,18 @@ async def test_directory_in_use_is_not_taken_by_cluster_of_another_operator(api:
 
 class TestTwoOperators:
     @staticmethod
-    def operator(api: ApiInMemory, me: str, rounds: list[str], kind: str = names.KIND) -> Ownership:
+    def operator(api: ApiInMemory, me: str, rounds: list[str], kind: type[CustomResource] = CurveCluster) -> Ownership:
         async def run(namespace: str, name: str) -> ReconcileResult:
             rounds.append(me)
             return ReconcileResult(1)
 
-        return Ownership(StatusPublisher(api, kind, me, lambda: True, lambda: 0.0), me, run)
+        return Ownership(StatusPublisher(api, me, lambda: True, lambda: 0.0), kind, me, run)
 
     async def test_only_one_of_two_competing_operators_reconciles_cluster(
         self, api: ApiInMemory, monkeypatch: Any
     ) -> None:
-        async def too_late(_api: str, _kind: str, _name: str, _namespace: str, body: Any) -> None:
-            assert body["metadata"]["resourceVersion"] == "1"
+        async def too_late(*_: Any, version: str) -> None:
+            assert version == "1"
             raise Aborted("changed")
 
         api.cluster("a", "demo", {"storage": {}})
@@ -253,14 +256,14 @@ class TestTwoOperators:
                 await operator.reconcile("a", "demo")
                 events = [api.objects.pop(key) for key in list(api.objects) if key[0] == "Event"]
                 rounds += [item["reason"] for item in events]
-            await self.operator(api, me, rounds, names.FILESYSTEM_KIND).reconcile("a", "files")
+            await self.operator(api, me, rounds, CurveFilesystem).reconcile("a", "files")
         assert rounds == [*["one/lease"] * 3, "ManagedByAnotherOperator"]
 
 
 def test_abandoned_clusters_in_unwatched_namespaces_are_listed() -> None:
-    def cluster(namespace: str, operator: str, *finalizers: str) -> dict[str, Any]:
+    def cluster(namespace: str, operator: str, *finalizers: str) -> CurveCluster:
         marks = {"annotations": {names.ANNOTATION_OPERATOR: operator}, "finalizers": finalizers}
-        return {"metadata": {"namespace": namespace, "name": "c", **marks}}
+        return from_manifest(CurveCluster, {"metadata": {"namespace": namespace, "name": "c", **marks}})
 
     started = [cluster(*each, names.FINALIZER) for each in (("own", "me"), ("a", "me"), ("c", "other"))]
     assert namespaces.unmanaged_clusters([*started, cluster("d", "me")], "me", ["own"]) == ["a/c"]
@@ -277,18 +280,14 @@ async def test_watches_restart_when_a_namespace_is_deleted(api: ApiInMemory, mon
     answers = iter([None, Unavailable("restarts"), None, PermissionDenied("no")])
     listing = api.list
 
-    async def refusing(
-        group: str, kind: str, namespace: str = "", selector: str = "", **_options: Any
-    ) -> list[dict[str, Any]]:
+    def refusing(kind: Any, namespace: str = "", **options: Any) -> AsyncIterator[Any]:
         if namespace == "b" and (error := next(answers)):
             raise error
-        return await listing(group, kind, namespace, selector)
+        return listing(kind, namespace, **options)
 
     monkeypatch.setattr(api, "list", refusing)
     monkeypatch.setattr(namespaces, "POLL_INTERVAL", 0)
-    await namespaces.monitor_namespaces(
-        StatusPublisher(api, "Lease", "test", lambda: True, lambda: 0.0), "a/lease", "ab", "ab"
-    )
+    await namespaces.monitor_namespaces(StatusPublisher(api, "test", lambda: True, lambda: 0.0), "a/lease", "ab", "ab")
     assert list(answers) == []
 
 
@@ -356,16 +355,16 @@ async def test_nothing_is_created_for_resource_deleted_during_reconcile(
     api.cluster("a", "demo", {"storage": DIRECTORY})
     if protected:
         api.objects[names.KIND, "a", "demo"]["metadata"]["finalizers"] = [names.FINALIZER]
-    look = api.list
+    look = api.list_manifests
 
-    async def deleted(self: ApiInMemory, *arguments: Any, **_: Any) -> list[dict[str, Any]]:
+    def deleted(self: ApiInMemory, *arguments: Any, **_: Any) -> AsyncIterator[Manifest]:
         resource = self.objects.pop((names.KIND, "a", "demo"), None)
         if again and resource:
             resource["metadata"].update(uid="uid-2", creationTimestamp="2026-01-02T00:00:00Z")
             self.put(resource)
-        return await look(*arguments)
+        return look(*arguments)
 
-    monkeypatch.setattr(ApiInMemory, "list", deleted)
+    monkeypatch.setattr(ApiInMemory, "list_manifests", deleted)
     operator = reconciler(api)
     await operator.reconcile("a", "demo")
     assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
@@ -377,7 +376,7 @@ async def test_nothing_is_created_before_finalizer_is_set(api: ApiInMemory, monk
     patch = api.patch
 
     async def changed_meanwhile(*arguments: Any, **more: Any) -> dict[str, Any]:
-        if "finalizers" in arguments[4].get("metadata", {}):
+        if "finalizers" in arguments[3].get("metadata", {}):
             raise Aborted("the object has been modified")
         return await patch(*arguments, **more)
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from curve_kube.objects.meta import LabelSelector
 from curve_operator.schedule_coverage import Candidate, assign_schedules
 from curve_storage.diagnosis.kube import BACKUP, SNAPSHOT, Claim, Schedule
 
@@ -16,6 +18,10 @@ def assign(*candidates: Candidate) -> dict[str, list[str]]:
     claims = [(Claim(namespace="shop", name=name, driver="block"), labels) for name, labels in LABELS.items()]
     assign_schedules(claims, candidates)
     return {claim.name: [each.name for each in claim.schedules] for claim, _ in claims if claim.schedules}
+
+
+def candidate(schedule: Schedule, selector: dict[str, Any], drivers: list[str]) -> Candidate:
+    return Candidate(schedule, msgspec.convert(selector, LabelSelector), drivers)
 
 
 def requiring(operator: str, *values: str) -> dict[str, Any]:
@@ -36,14 +42,14 @@ def requiring(operator: str, *values: str) -> dict[str, Any]:
     ],
 )
 def test_selector_has_the_meaning_that_kubernetes_gives_it(selector: dict[str, Any], selected: str) -> None:
-    assert "".join(assign(Candidate(Schedule(name="s"), selector, ["block", "block"]))) == selected
+    assert "".join(assign(candidate(Schedule(name="s"), selector, ["block", "block"]))) == selected
 
 
 def test_claim_gets_the_best_schedule_of_each_kind_that_covers_its_driver() -> None:
     assert assign(
-        Candidate(Schedule(name="suspended", kind=BACKUP, suspended=True), {}, ["block"]),
-        Candidate(Schedule(name="failing", kind=BACKUP, error="quota"), requiring("Exists"), ["block"]),
-        Candidate(Schedule(name="working", kind=BACKUP), requiring("In", "gold"), ["block"]),
-        Candidate(Schedule(name="other-driver", kind=BACKUP), {}, ["fs"]),
-        Candidate(Schedule(name="hourly", kind=SNAPSHOT), requiring("In", "gold"), ["fs", "block"]),
+        candidate(Schedule(name="suspended", kind=BACKUP, suspended=True), {}, ["block"]),
+        candidate(Schedule(name="failing", kind=BACKUP, error="quota"), requiring("Exists"), ["block"]),
+        candidate(Schedule(name="working", kind=BACKUP), requiring("In", "gold"), ["block"]),
+        candidate(Schedule(name="other-driver", kind=BACKUP), {}, ["fs"]),
+        candidate(Schedule(name="hourly", kind=SNAPSHOT), requiring("In", "gold"), ["fs", "block"]),
     ) == {"a": ["hourly", "working"], "b": ["failing"], "c": ["suspended"]}

@@ -10,14 +10,16 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from curve_kube.objects.core import Secret
+from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.secrets import parse_authority, plan_secrets, split_pem
-from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Plan
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_storage.clock import SystemClock
 from curve_storage.wire.tls import SERVER_NAME
 from curve_storage.wire.token import Keyring as WireKeyring
+from tests.support.kube_objects import secret_value
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -114,11 +116,11 @@ def test_ca_rotation_never_breaks_a_connection(tmp_path: Path, now: datetime) ->
 def test_ca_round_trips_through_secret(world: Any) -> None:
     world.step()
     secret = world.objects["Secret", "demo-ca"]
-    authority = parse_authority(secret)
+    authority = parse_authority(from_manifest(Secret, secret))
     assert authority is not None
-    assert data(secret, "ca.crt") == authority.bundle()
+    assert secret_value(secret, "ca.crt") == authority.bundle()
     secret["data"]["tls.crt"] = "anVuaw=="
-    assert parse_authority(secret) is None
+    assert parse_authority(from_manifest(Secret, secret)) is None
 
 
 @pytest.mark.parametrize("name", ["demo-ca", "demo-etcd-ca"])
@@ -130,8 +132,10 @@ def test_deleted_ca_is_replaced_without_breaking_trust(world: Any, name: str) ->
         secrets = [world.objects[key] for key in ours]
         read = x509.load_pem_x509_certificates
         # The nodes' Secret holds only the CA bundle, so use the administrator's certificate in place of theirs.
-        nodes = data(world.objects["Secret", "demo-admin-tls"], "tls.crt")
-        return [(read(data(item, "tls.crt") or nodes)[0], read(data(item, "ca.crt"))) for item in secrets]
+        nodes = secret_value(world.objects["Secret", "demo-admin-tls"], "tls.crt")
+        return [
+            (read(secret_value(item, "tls.crt") or nodes)[0], read(secret_value(item, "ca.crt"))) for item in secrets
+        ]
 
     def templates() -> list[Any]:
         return [world.objects["StatefulSet", f"demo-etcd-{member}"]["spec"]["template"] for member in "abc"]
@@ -152,7 +156,7 @@ def test_deleted_ca_is_replaced_without_breaking_trust(world: Any, name: str) ->
         both = [*before, *held()]
         assert all(leaf.issuer in [ca.subject for ca in bundle] for leaf, _ in both for _, bundle in both)
     secret = world.objects["Secret", name]
-    new = x509.load_pem_x509_certificate(data(secret, "tls.crt"))
+    new = x509.load_pem_x509_certificate(secret_value(secret, "tls.crt"))
     assert {leaf.issuer for leaf, _ in held()} == {new.subject}
     # This is the documented way to revoke a compromised CA.
     del secret["data"]["retired.crt"]
@@ -169,10 +173,10 @@ def test_each_role_certificate_has_expected_subject_alternative_names(world: Any
         "demo-chunkserver-tls": SERVER_NAME,
     }
     for name, san in expected.items():
-        certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", name], "tls.crt"))
+        certificate = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", name], "tls.crt"))
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         assert san in names.get_values_for_type(x509.DNSName)
-    client = x509.load_pem_x509_certificate(data(world.objects["Secret", "demo-admin-tls"], "tls.crt"))
+    client = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", "demo-admin-tls"], "tls.crt"))
     sans = client.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert list(sans) == [x509.UniformResourceIdentifier("curve:administrator")]
 
@@ -186,10 +190,10 @@ def test_ten_years_of_reconciles_renew_all_certificates_in_time(make_world: Any)
             plan_secrets(world.settings, world.observed(), world.now, plan)
             world.carry_out(plan)
         for name in ("demo-mds-tls", "demo-admin-tls", "demo-ca"):
-            certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", name], "tls.crt"))
+            certificate = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", name], "tls.crt"))
             assert certificate.not_valid_after_utc > world.now
-        bundle = data(world.objects["Secret", "demo-client-tls"], "ca.crt")
-        issuer = x509.load_pem_x509_certificate(data(world.objects["Secret", "demo-mds-tls"], "tls.crt")).issuer
+        bundle = secret_value(world.objects["Secret", "demo-client-tls"], "ca.crt")
+        issuer = x509.load_pem_x509_certificate(secret_value(world.objects["Secret", "demo-mds-tls"], "tls.crt")).issuer
         assert issuer in [x509.load_pem_x509_certificate(pem).subject for pem in split_pem(bundle)]
 
 
@@ -232,4 +236,4 @@ class TestKeyring:
         world.objects["Secret", "demo-keyring"]["data"] = encode({"keyring.json": document})
         plan = world.step()
         assert any("not a keyring" in sentence for sentence in plan.waiting)
-        assert data(world.objects["Secret", "demo-keyring"], "keyring.json") == document
+        assert secret_value(world.objects["Secret", "demo-keyring"], "keyring.json") == document

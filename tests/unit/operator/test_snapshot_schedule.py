@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from datetime import datetime, timedelta
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector
 from curve_operator.controllers.snapshot_schedule import plan, reconcile, retention
@@ -17,6 +21,8 @@ from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnap
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.errors import InvalidArgument
 from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
+from tests.support.fake_api_server import FakeApiServer
+from tests.support.kube_objects import decoded
 from tests.support.loop_steps import count_per_step
 
 at = datetime.fromisoformat
@@ -41,11 +47,13 @@ def planned(today: int, last_run: int, *snapshots: ScheduledSnapshot, claims: st
     }
     name = spec.get("volumeSnapshotClassName", "curve-snapshot")
     observed = Observed({name: SnapshotClass()}, [Claim(each, each, name, True) for each in claims], snapshots, "ab")
-    return plan.plan_schedule(resource, observed, at(night(today)).replace(hour=12))
+    return plan.plan_schedule(
+        from_manifest(CurveSnapshotSchedule, resource), observed, at(night(today)).replace(hour=12)
+    )
 
 
 def created(result: SchedulePlan) -> list[tuple[str, str]]:
-    return [(each.volume, each.run) for each in map(parse_snapshot, result.create)]
+    return [(each.volume, each.run) for each in map(parse_snapshot, decoded(result.create))]
 
 
 def test_new_schedule_waits_for_its_first_run() -> None:
@@ -63,7 +71,7 @@ def test_missed_runs_are_made_up_for_once() -> None:
 def test_interrupted_run_creates_only_the_missing_snapshots() -> None:
     first, second = planned(3, 2, claims="ab").create
     first["metadata"]["creationTimestamp"] = night(3)
-    assert planned(3, 2, parse_snapshot(first), claims="ab").create == [second]
+    assert planned(3, 2, parse_snapshot(from_manifest(VolumeSnapshot, first)), claims="ab").create == [second]
 
 
 def test_oldest_snapshot_is_deleted_only_when_a_new_one_is_ready() -> None:
@@ -127,7 +135,7 @@ def test_selector_becomes_a_list_query() -> None:
 def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_ready() -> None:
     def uploading(day: int) -> ScheduledSnapshot:
         status = {"creationTime": night(day), "error": {"message": "the backup is waiting"}}
-        return parse_snapshot(planned(day, day - 1).create[0] | {"status": status})
+        return parse_snapshot(from_manifest(VolumeSnapshot, planned(day, day - 1).create[0] | {"status": status}))
 
     first, second, third = map(uploading, (3, 4, 5))
     assert planned(5, 5, taken(2), first, second, third).delete == [second.name]
@@ -135,14 +143,17 @@ def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_read
 
 
 async def test_schedule_is_planned_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    kube = AsyncMock()
-    kube.get.return_value = {"metadata": {}, "driver": "block"}
+    server = FakeApiServer()
+    server.add(VolumeSnapshotClass, {"metadata": {"name": "backup"}, "driver": "block"})
+    server.add(PersistentVolumeClaim)
+    server.add(VolumeSnapshot)
     resource = {
         "metadata": {"name": "nightly", "namespace": "shop", "creationTimestamp": night(1)},
         "spec": {"schedule": "0 3 * * *", "keep": 1, "volumeSnapshotClassName": "backup"},
     }
+    schedule = reconcile.ListedSchedule(from_manifest(CurveSnapshotSchedule, resource))
     with count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop:
-        status = await reconcile._reconcile(kube, resource, {}, datetime.fromisoformat(night(2)))
+        status = await reconcile._reconcile(KubeClient(server), schedule, {}, datetime.fromisoformat(night(2)))
     assert status.next_schedule_time and not any(planned_on_the_loop)
 
 
@@ -163,9 +174,11 @@ class Site:
 
     def plan(self) -> SchedulePlan:
         claims = [Claim(name, volume, "c", block=name != "shared") for name, volume in self.pvcs.items()]
-        snapshots = [parse_snapshot(each) for each in self.items.values()]
+        snapshots = [parse_snapshot(from_manifest(VolumeSnapshot, each)) for each in self.items.values()]
         return plan.plan_schedule(
-            self.resource, Observed(self._classes, claims, snapshots, self.pvcs.values()), self.now
+            from_manifest(CurveSnapshotSchedule, self.resource),
+            Observed(self._classes, claims, snapshots, self.pvcs.values()),
+            self.now,
         )
 
     def run(self, rounds: int = 1, hours: float = 1) -> Counter[str]:
@@ -180,7 +193,7 @@ class Site:
                 del self.items[name]
             for manifest in result.create:
                 self.add(manifest)
-        return Counter(parse_snapshot(each).volume for each in self.items.values())
+        return Counter(parse_snapshot(from_manifest(VolumeSnapshot, each)).volume for each in self.items.values())
 
     def add(self, manifest: Any) -> None:
         assert manifest["metadata"]["name"] not in self.items
@@ -254,7 +267,10 @@ def test_wrong_clock_deletes_nothing_early_and_does_not_stop_the_schedule(days: 
     site.now -= timedelta(days=days)
     assert site.run(6) == {"good": 20, "deleted": 6} and site.status["phase"] == "Active"
     assert site.run(48) == {"good": 24}
-    assert all(0 <= (site.now - at(parse_snapshot(each).run)).days < 1 for each in site.items.values())
+    assert all(
+        0 <= (site.now - at(parse_snapshot(from_manifest(VolumeSnapshot, each)).run)).days < 1
+        for each in site.items.values()
+    )
 
 
 def test_more_local_snapshots_than_a_volume_can_have_are_reported_and_rotated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,8 +305,10 @@ def test_sets_do_not_separate_the_claims_of_one_application() -> None:
     claims = [Claim(f"cache-{number}", f"cache-{number}", "c", True) for number in range(31)]
     claims += [Claim(name, name, "c", True, "mysql") for name in ("data-mysql-replica-0", "data-mysql-source-0")]
     resource = Site().resource
-    result = plan.plan_schedule(resource, Observed({"c": SnapshotClass()}, claims, [], []), at(night(2)))
-    keys = {each.volume: each.set_key for each in map(parse_snapshot, result.create)}
+    result = plan.plan_schedule(
+        from_manifest(CurveSnapshotSchedule, resource), Observed({"c": SnapshotClass()}, claims, [], []), at(night(2))
+    )
+    keys = {each.volume: each.set_key for each in map(parse_snapshot, decoded(result.create))}
     assert keys["data-mysql-replica-0"] == keys["data-mysql-source-0"] != keys["cache-0"]
     assert sorted(Counter(keys.values()).values()) == [2, 31]
 
@@ -299,7 +317,7 @@ def test_block_claims_of_a_run_form_sets_and_different_instants_are_reported() -
     site = Site()
     site.pvcs = {name: name for name in ("shared", *(f"pvc{number:02}" for number in range(35)))}
     site.run(2, hours=0.6)
-    sets = Counter(parse_snapshot(each).set_key for each in site.items.values())
+    sets = Counter(parse_snapshot(from_manifest(VolumeSnapshot, each)).set_key for each in site.items.values())
     assert {key.partition("/")[2]: count for key, count in sets.items()} == {"32": 32, "3": 3, "": 1}
     first = next(iter(site.items.values()))["status"]
     first.update(readyToUse=False, error={"message": f"rpc error: {WAITING_FOR_SET}: 1 of 32 have arrived"})

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Node
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator.controllers.cluster import observe
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.actions import Delete
@@ -17,6 +21,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.proto.backups_pb2 import LocateReply
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.startup.config import load
+from tests.support.fake_api_server import FakeApiServer
 
 NAME = "demo-snapshotclone"
 S3 = {"bucket": "b", "path": "/p/", "endpoint": "https://s3", "secretRef": {"name": "keys"}}
@@ -139,15 +144,20 @@ async def test_mds_is_asked_whether_a_stranded_pod_is_in_the_election(
     template = world.objects["StatefulSet", NAME]["spec"]["template"]
     (address,) = (each["value"] for each in template["spec"]["containers"][0]["env"] if "ADVERTISE" in each["name"])
     metadata = {**template["metadata"], "name": f"{NAME}-0", "deletionTimestamp": "2027-01-01T00:00:00Z"}
-    listed = {"Pod": [{"metadata": metadata, "spec": {"nodeName": "n"}}], "Node": [{"metadata": {"name": "n"}}]}
-    kube: Any = SimpleNamespace(list=AsyncMock(side_effect=lambda _, kind, *__, **___: listed.get(kind, [])))
+    server = FakeApiServer()
+    for kind in observe.KINDS:
+        server.add(kind)
+    server.add(Pod, {"metadata": {**metadata, "namespace": "curve"}, "spec": {"nodeName": "n"}})
+    server.add(Node, {"metadata": {"name": "n"}})
+    kube = KubeClient(server)
+    resource = from_manifest(CurveCluster, world.resource)
     monkeypatch.setattr(observe, "_observe_mds", AsyncMock(return_value=world.observed().mds_view))
     monkeypatch.setattr(observe.etcd, "fetch_status", AsyncMock())
     monkeypatch.setattr(observe, "with_dependents", AsyncMock(side_effect=lambda *arguments: arguments[-1]))
     mds = AsyncMock()
     elected = LocateReply(addresses=[address.replace("$(CURVE_NAME)", f"{NAME}-0")])
     mds.cluster.return_value.mds.backup_locator.Locate.side_effect = [elected, LocateReply(), Unavailable("down")]
-    found = [(await observe.observe(kube, mds, world.settings, world.resource)).service_members for _ in range(3)]
+    found = [(await observe.observe(kube, mds, world.settings, resource)).service_members for _ in range(3)]
     assert found == [{f"{NAME}-0"}, set(), None]
 
 

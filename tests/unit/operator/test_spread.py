@@ -12,6 +12,7 @@ from datetime import timedelta
 
 import pytest
 
+from curve_kube.objects.core import Taint
 from curve_operator.model.actions import Delete
 from curve_operator.model.placement import ZONE_LABEL, Node
 from tests.unit.operator.conftest import World
@@ -266,7 +267,7 @@ def recreate_pod(world: World, name: str, node: str) -> None:
 
 
 def add_ready_node(world: World, name: str, *, tainted: bool = False) -> None:
-    taints = ({"key": "k", "effect": "NoSchedule"},) if tainted else ()
+    taints = (Taint(key="k", effect="NoSchedule"),) if tainted else ()
     world.nodes.append(Node(name, {}, taints, ready_since=world.now - timedelta(seconds=1)))
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.model.observed import NO_MDS
@@ -97,7 +99,7 @@ def test_cluster_id_is_kept_when_etcd_comes_up_empty(world: Any) -> None:
     world.settle()
     world.register(pool=True, volumes=3)
     world.step()
-    before = world.resource["status"]
+    before = world.status()
     world.register(cluster_id="c-2")
     plan = world.step()
     kinds = {getattr(action, "manifest", {}).get("kind") for action in plan.actions}
@@ -138,7 +140,7 @@ def test_transition_time_changes_only_for_conditions_that_changed(world: Any) ->
 
 def test_events_are_emitted_only_on_transitions(world: Any) -> None:
     world.settle()
-    settled = world.resource["status"]
+    settled = world.status()
     world.step()
     assert transitions(settled, world.status()) == []
     world.register(pool=True, health="degraded", reasons=("copyset 3 lacks a member",))
@@ -150,7 +152,7 @@ def test_events_are_emitted_only_on_transitions(world: Any) -> None:
 
 def test_first_reconcile_emits_no_warnings(world: Any) -> None:
     world.step()
-    assert [event for event in transitions({}, world.status()) if event.type == "Warning"] == []
+    assert [event for event in transitions(None, world.status()) if event.type == "Warning"] == []
 
 
 def test_failed_actions_appear_in_reconciled_condition(world: Any) -> None:
@@ -165,7 +167,9 @@ def test_failed_actions_appear_in_reconciled_condition(world: Any) -> None:
 
 def test_malformed_spec_keeps_rest_of_status(world: Any) -> None:
     world.settle()
-    status = rejected_status(ClusterStatus, world.resource, "spec.etcd.count: is 2", world.now)
+    status = rejected_status(
+        ClusterStatus, from_manifest(CurveCluster, world.resource), "spec.etcd.count: is 2", world.now
+    )
     assert status.phase == "Failed" and status.cluster_id == "c-1" and "etcd.count" in status.message
     assert {item.type for item in status.conditions} >= {"Accepted", "EtcdReady"}
 

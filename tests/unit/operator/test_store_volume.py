@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_kube.objects.core import Taint
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import (
     CreateFilesystem,
@@ -165,7 +166,7 @@ def test_standby_object_server_moves_to_new_node(
 ) -> None:
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2, second))
     made.nodes = (Node("n0", {}), Node("n1", {}, unschedulable=cordoned, ready_since=START + timedelta(minutes=came)))
-    made.objects["Pod", "p2"] = made.pods[1]
+    made.objects["Pod", "p2"] = {"apiVersion": "v1", "kind": "Pod", **made.pods[1]}
     made.step()
     assert (("Pod", "p2") not in made.objects) == moves
 
@@ -174,7 +175,7 @@ def test_pods_left_by_node_shutdown_are_ignored(made: FilesystemHarness) -> None
     ended = pod(3, "n1") | {"status": {"phase": "Succeeded"}}
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2), ended)
     made.nodes = (Node("n0", {}), Node("n1", {}, ready_since=START + timedelta(minutes=1)))
-    made.objects["Pod", "p2"] = made.pods[1]
+    made.objects["Pod", "p2"] = {"apiVersion": "v1", "kind": "Pod", **made.pods[1]}
     made.step()
     assert ("Pod", "p2") not in made.objects
 
@@ -185,8 +186,8 @@ def test_pods_left_by_node_shutdown_are_ignored(made: FilesystemHarness) -> None
     [
         ((), 2),
         ((Node("n1", {}),), 2),
-        ((Node("n1", HERE, ({"key": "gpu", "effect": "NoSchedule"},)),), 2),
-        ((Node("n1", HERE, ({"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"},), True, False),), 1),
+        ((Node("n1", HERE, (Taint(key="gpu", effect="NoSchedule"),)),), 2),
+        ((Node("n1", HERE, (Taint(key="node.kubernetes.io/unschedulable", effect="NoSchedule"),), True, False),), 1),
     ],
 )
 def test_only_node_for_object_servers_can_be_drained(
@@ -341,7 +342,8 @@ def report_space(place: FilesystemHarness, **changed: Any) -> list[str]:
     """Reconcile with a space report, and return the reasons of the resulting events."""
     usage = SpaceUsage(live=1, hidden=2, unlinked=3, garbage=4, trash=5)
     report = SpaceReport(usage, 10 * GiB, GiB, 100 * GiB, nearly_full=False, worker_active=True, directories={})
-    place.answers, before = replace(place.answers, space=replace(report, **changed)), place.resource["status"]
+    before = place.status
+    place.answers = replace(place.answers, space=replace(report, **changed))
     place.step()
     return [event.reason for event in transitions(before, place.status)]
 

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator.model.observed import pod_failure
 
 INFO = '{"event": "started", "level": "info"}\n'
@@ -33,12 +35,12 @@ def ended(message: str, code: int = 1, reason: str = "Error") -> list[dict[str, 
     ids=["refusal", "complaint", "complaint-of-lines", "traceback", "etcd", "plain", "nothing", "cut"],
 )  # fmt: skip
 def test_termination_message_is_summarized_for_status(message: str, told: str) -> None:
-    assert pod_failure({"status": {"containerStatuses": ended(message)}}) == told
+    assert pod_failure(from_manifest(Pod, {"status": {"containerStatuses": ended(message)}})) == told
 
 
 def test_killed_container_reports_exit_reason_instead_of_log() -> None:
     pod = {"status": {"containerStatuses": ended("a warning of a library", 137, "OOMKilled")}}
-    assert pod_failure(pod) == "container c exited with OOMKilled 137"
+    assert pod_failure(from_manifest(Pod, pod)) == "container c exited with OOMKilled 137"
 
 
 def test_every_container_falls_back_to_logs_for_termination_message(world: Any) -> None:

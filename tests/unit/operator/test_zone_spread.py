@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, Slot, compute_layout
@@ -26,7 +28,8 @@ def place(count: int, existing: list[ExistingDaemon], disks: Any = DISKS) -> Clu
     first = {"name": "n0", "directories": disks if len(disks) > 1 else DISKS}
     spec = {"storage": {"nodeSelector": {}, "directories": disks, "nodes": [first]}}
     settings = parse_cluster(
-        {"metadata": {"name": "demo", "namespace": "curve", "uid": "u"}, "spec": spec}, default_image=""
+        from_manifest(CurveCluster, {"metadata": {"name": "demo", "namespace": "curve", "uid": "u"}, "spec": spec}),
+        default_image="",
     )
     return compute_layout(settings, [Node(f"n{index}", {}) for index in range(count)], existing, {})
 

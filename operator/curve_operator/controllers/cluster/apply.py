@@ -6,15 +6,19 @@ A failed action does not stop the others. Its error is reported in the status.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Secret
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.clients import etcd
 from curve_operator.clients.mds import POOL_TIMEOUT, TIMEOUT, MdsConnection
+from curve_operator.controllers.changes import apply_manifest, set_finalizers
 from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.kube.client import KubeClient
 from curve_operator.kube.secrets import encode
 from curve_operator.model.actions import (
     Action,
@@ -64,8 +68,8 @@ async def apply_plan(
         One message for each failed action, and whether anything changed.
     """
     if plan.actions:
-        current = await kube.get(names.API, names.KIND, settings.name, settings.namespace)
-        if current is None or current["metadata"]["uid"] != settings.uid:
+        current = await kube.get(CurveCluster, settings.name, settings.namespace)
+        if current is None or current.uid != settings.uid:
             log.info(
                 "skipping the planned actions because the resource was deleted",
                 cluster=f"{settings.namespace}/{settings.name}",
@@ -91,7 +95,7 @@ async def apply_plan(
                 "failed to apply an action; the next reconcile retries it", action=_describe(action), error=str(error)
             )
             errors.append(f"{_describe(action)}: {error}")
-            if isinstance(action, Delete) and action.kind == "PersistentVolumeClaim":
+            if isinstance(action, Delete) and action.object_type is PersistentVolumeClaim:
                 undeleted_claims.add(action.name)
             if isinstance(action, SetFinalizers):
                 # The resource may be gone, and objects created for it now would never be deleted.
@@ -141,18 +145,18 @@ async def _apply_action(
     """Apply one action and return whether it changed anything."""
     match action:
         case Apply(manifest=manifest):
-            before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {}
-            after = await kube.apply(dict(manifest), names.FIELD_MANAGER)
-            return _resource_version(before) != _resource_version(after)
-        case Delete(api=api, kind=kind, name=name, version=version, force=force):
-            await kube.delete(api, kind, name, settings.namespace, version=version, force=force)
+            return await apply_manifest(kube, observed.objects, manifest)
+        case Delete():
+            await kube.delete(
+                action.object_type, action.name, settings.namespace, version=action.version, force=action.force
+            )
         case ConfirmDeletion():
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
-            await kube.patch(names.API, names.KIND, settings.name, settings.namespace, mark)
+            await kube.patch(CurveCluster, settings.name, settings.namespace, mark)
         case Scale(name=name, replicas=replicas):
             scale = {"spec": {"replicas": replicas}}
-            await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
+            await kube.patch(StatefulSet, name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
             await _write_secret(kube, settings, action.secret or settings.ca_secret, "ca", values)
@@ -174,7 +178,7 @@ async def _apply_action(
             annotations = {names.ANNOTATION_KEYRING: ring.history()}
             await _write_secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
         case CreatePool():
-            secret = observed.get("Secret", settings.client_secret)
+            secret = observed.get(Secret, settings.client_secret)
             client = await mds.client(settings, secret)
             await client.topology.CreatePool(
                 pb.CreatePoolRequest(
@@ -188,14 +192,14 @@ async def _apply_action(
                 timeout=POOL_TIMEOUT,
             )
         case DeletePool(name=name):
-            client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+            client = await mds.client(settings, observed.get(Secret, settings.client_secret))
             await client.topology.DeletePool(pb.DeletePoolRequest(name=name), timeout=POOL_TIMEOUT)
         case SetAdminState():
             await _set_admin_state(kube, mds, settings, observed, action)
         case ChangeEtcd():
             return await etcd.apply_change(settings, observed, action)
         case SetFinalizers(finalizers=finalizers):
-            await kube.set_finalizers(names.KIND, observed.resource["metadata"], finalizers)
+            await set_finalizers(kube, observed.resource, finalizers)
     return True
 
 
@@ -213,20 +217,16 @@ async def _set_admin_state(
         if action.drained is not None:
             annotations = {names.ANNOTATION_DRAINED: ",".join(map(str, action.drained)) or None}
             patch = {"metadata": {"annotations": annotations}}
-            await kube.patch("apps/v1", "StatefulSet", action.workload, settings.namespace, patch)
+            await kube.patch(StatefulSet, action.workload, settings.namespace, patch)
 
     if action.state == "draining":
         await annotate()
     if action.state:
-        client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+        client = await mds.client(settings, observed.get(Secret, settings.client_secret))
         request = pb.SetChunkServerStateRequest(chunkserver_id=action.id, admin=_ADMIN_STATES[action.state])
         await client.topology.SetChunkServerState(request, timeout=TIMEOUT)
     if action.state != "draining":
         await annotate()
-
-
-def _resource_version(item: Mapping[str, Any]) -> str:
-    return str((item.get("metadata") or {}).get("resourceVersion", ""))
 
 
 async def _write_secret(
@@ -248,4 +248,4 @@ async def _write_secret(
         },
         "data": encode(values),
     }
-    await kube.apply(manifests.complete(settings, manifest), names.FIELD_MANAGER)
+    await kube.apply(Secret, manifests.complete(settings, manifest), names.FIELD_MANAGER)

@@ -14,7 +14,7 @@ def last_success(settings: ClusterSettings, observed: ObservedCluster) -> str:
     """Return the time of the newest metadata backup in the target, or "" if none is known."""
     if not settings.snapshotclone.location:
         return ""
-    return observed.backups.last or str(observed.status.get("lastBackup") or "")
+    return observed.backups.last or observed.status.last_backup
 
 
 def condition(settings: ClusterSettings, observed: ObservedCluster, *, is_outdated: bool) -> ConditionUpdate:

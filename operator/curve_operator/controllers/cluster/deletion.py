@@ -5,6 +5,10 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Any
 
+from curve_kube.objects.custom import CurveFilesystem
+from curve_kube.objects.meta import Manifest, find_condition, is_true
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
 from curve_operator.components import COMPONENTS, etcd
 from curve_operator.disk_setup.main import ETCD_SERVICE
@@ -53,13 +57,13 @@ def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: 
         True if the teardown must wait for file systems.
     """
     empty_filesystems = [item for item in observed.filesystems if not item.in_use]
-    waited = now - parse_time(observed.resource["metadata"]["deletionTimestamp"])
+    waited = now - parse_time(observed.resource.metadata.deletion_timestamp)
     if not empty_filesystems or (settings.confirm_deletion and waited > FILESYSTEM_DELETION_TIMEOUT):
         return False
     for item in empty_filesystems:
         if not item.deleting:
             reason = "the file system is empty and its cluster is being deleted"
-            plan.add(Delete(names.API, names.FILESYSTEM_KIND, item.name, reason))
+            plan.add(Delete(CurveFilesystem, item.name, reason))
     plan.wait_for(f"file systems to be deleted: {names.abbreviate([item.name for item in empty_filesystems])}")
     return True
 
@@ -75,20 +79,17 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
         plan.add(ConfirmDeletion("nothing depends on the cluster any more"))
         return
     # The StatefulSets are deleted after the wipe, so the wipe is complete if none is left.
-    if settings.wipe_data and any(kind == "StatefulSet" for kind, _ in observed.objects):
-        for (kind, name), item in sorted(observed.objects.items()):
-            if kind == "StatefulSet" and item["spec"].get("replicas") != 0:
-                plan.add(Scale(name, 0, "the cluster is being deleted"))
+    workloads = observed.objects.of_kind(StatefulSet)
+    if settings.wipe_data and workloads:
+        for workload in workloads:
+            if workload.spec.replicas != 0:
+                plan.add(Scale(workload.name, 0, "the cluster is being deleted"))
         running = running_pods(observed)
         if running:
             plan.wait_for(f"pods to terminate: {names.abbreviate(running)}")
             return
         for name in observed.claims:
-            plan.add(
-                Delete(
-                    "v1", "PersistentVolumeClaim", name, "cleanupConfirm requests that the cluster's data be deleted"
-                )
-            )
+            plan.add(Delete(PersistentVolumeClaim, name, "cleanupConfirm requests that the cluster's data be deleted"))
         waiting = _plan_wipe(settings, observed, plan)
         if observed.claims:
             plan.wait_for(f"the cluster's PersistentVolumeClaims to be deleted: {names.abbreviate(observed.claims)}")
@@ -96,9 +97,10 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
         if waiting:
             plan.wait_for(f"the cluster's data to be wiped on {', '.join(waiting)}")
             return
-    remaining = [(kind, name) for kind, name in observed.objects if kind != "Job"]
-    for kind, name in sorted(remaining, key=lambda each: (each[0] != "StatefulSet", *each)):
-        plan.add(Delete(observed.objects[kind, name]["apiVersion"], kind, name, "the cluster is being deleted"))
+    # The daemons go before their Secrets and ConfigMaps. Jobs are left to the garbage collector.
+    remaining = [*workloads, *(item for item in observed.objects if not isinstance(item, (StatefulSet, Job)))]
+    for item in remaining:
+        plan.add(Delete(type(item), item.name, "the cluster is being deleted"))
     if remaining:
         plan.wait_for("the cluster's Kubernetes objects to be deleted")
         return
@@ -110,11 +112,11 @@ def running_pods(observed: ObservedCluster) -> tuple[str, ...]:
     """Return the names of the daemon pods that may still write. Pods on unreachable nodes are ignored."""
     ready = _ready_nodes(observed)
     return tuple(
-        pod["metadata"]["name"]
+        pod.name
         for pod in observed.pods
-        if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")
+        if not pod.has_ended
         and component_of(pod) not in ("wipe", names.FS_WORKER, names.DASHBOARD)
-        and (pod.get("spec") or {}).get("nodeName", "") in {"", *ready}
+        and pod.spec.node_name in {"", *ready}
     )
 
 
@@ -128,19 +130,15 @@ def _plan_wipe(settings: ClusterSettings, observed: ObservedCluster, plan: Plan)
     for manifest in wipe_jobs(settings, observed):
         name = manifest["metadata"]["name"]
         node = manifest["metadata"]["annotations"][names.ANNOTATION_NODE]
-        job = observed.get("Job", name)
+        job = observed.get(Job, name)
         if job is None:
             plan.add(Apply(manifest, f"cleanupConfirm requests that the cluster's data on {node} be wiped"))
             waiting.append(node)
             continue
-        ended = {
-            item["type"]: item
-            for item in (job.get("status") or {}).get("conditions") or []
-            if item.get("status") == "True" and item.get("type") in ("Complete", "Failed")
-        }
-        if "Failed" in ended:
-            remains.append(f"data remains on {node}: {ended['Failed'].get('message', 'the Job failed')}")
-        elif "Complete" not in ended:
+        failure = find_condition(job.status.conditions, "Failed")
+        if failure is not None and failure.status == "True":
+            remains.append(f"data remains on {node}: {failure.message or 'the Job failed'}")
+        elif not is_true(job.status.conditions, "Complete"):
             waiting.append(node)
     reason = "JobFailed" if remains else "NodeNotReady"
     found = _data_paths(settings, observed)
@@ -166,12 +164,12 @@ def _data_paths(settings: ClusterSettings, observed: ObservedCluster) -> dict[st
                 node, path = place
                 found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE_OPTION, path))
     for each in member_list.load_or_rebuild(settings, observed).former:
-        if each.node and observed.get("StatefulSet", each.name) is None:
+        if each.node and observed.get(StatefulSet, each.name) is None:
             found.setdefault(each.node, []).append((etcd.WIPE_OPTION, member_list.directory(settings, each.name)))
     return found
 
 
-def wipe_jobs(settings: ClusterSettings, observed: ObservedCluster) -> list[dict[str, Any]]:
+def wipe_jobs(settings: ClusterSettings, observed: ObservedCluster) -> list[Manifest]:
     """Return one wipe Job for each ready node on which the cluster's daemons stored data.
 
     Paths that the spec requested but no daemon used are excluded, because they may belong to another cluster. The Job
@@ -186,7 +184,7 @@ def wipe_jobs(settings: ClusterSettings, observed: ObservedCluster) -> list[dict
 
 def wipe_job(
     settings: ClusterSettings, observed: ObservedCluster, node: str, targets: list[tuple[str, str]], name: str
-) -> dict[str, Any]:
+) -> Manifest:
     """Return a Job that wipes the given (`disk wipe` option, path) pairs on one node."""
     mounts: list[dict[str, Any]] = []
     volumes: list[dict[str, Any]] = []

@@ -21,7 +21,7 @@ def _volumes(observed: ObservedCluster) -> list[str]:
     """
     mds = observed.mds
     if not mds.known:
-        if observed.status.get("poolCreated"):
+        if observed.status.pool_created:
             return [f"cannot check for remaining volumes because the MDS is unreachable ({mds.error})"]
         return []
     others = mds.volumes - len(observed.store_volumes)
@@ -35,7 +35,7 @@ def _filesystems(observed: ObservedCluster) -> list[str]:
     """Report the file systems that are in use. An empty CurveFilesystem is deleted with its cluster."""
     mds = observed.mds
     found = [f"file system {item.name} is in use: {item.in_use}" for item in observed.filesystems if item.in_use]
-    if not mds.known and observed.status.get("metaPoolCreated") and not observed.status.get("poolCreated"):
+    if not mds.known and observed.status.meta_pool_created and not observed.status.pool_created:
         found.append(f"cannot check for remaining file systems because the MDS is unreachable ({mds.error})")
     others = sorted(set(mds.filesystems) - {item.name for item in observed.filesystems})
     if others and not observed.persistent_volumes:

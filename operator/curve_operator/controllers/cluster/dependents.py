@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveFilesystem
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_operator import names
-from curve_operator.kube.client import KubeClient
+from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.model.observed import FilesystemView, ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 
 
-def is_in_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
+def is_in_cluster(volume: PersistentVolume, cluster_id: str) -> bool:
     """Return whether the PersistentVolume is stored in the cluster.
 
     The cluster ID is compared, because CSI drivers can be installed under any name.
     """
-    csi = (volume.get("spec") or {}).get("csi") or {}
-    attributes = csi.get("volumeAttributes") or {}
-    return bool(cluster_id) and (cluster_id in str(csi.get("volumeHandle", "")) or cluster_id in attributes.values())
+    csi = volume.spec.csi
+    if csi is None or not cluster_id:
+        return False
+    return cluster_id in csi.volume_handle or cluster_id in csi.volume_attributes.values()
 
 
 async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster) -> ObservedCluster:
@@ -28,28 +31,24 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
     Listing all PersistentVolumes is expensive, so it is done only during a deletion.
     """
     filesystems: list[FilesystemView] = []
-    claims: list[Mapping[str, Any]] = []
+    claims: list[PersistentVolumeClaim] = []
+    # The lists are strict, because an object that cannot be decoded may be one that must block the deletion.
     if settings.metaserver is not None:
         filesystems = [
-            FilesystemView(
-                item["metadata"]["name"],
-                in_use=str((item.get("status") or {}).get("inUse") or ""),
-                deleting=bool(item["metadata"].get("deletionTimestamp")),
-            )
-            for item in await kube.list_custom(names.FILESYSTEM_KIND, settings.namespace)
-            if item["spec"].get("clusterName") == settings.name
-            and names.FILESYSTEM_FINALIZER in (item["metadata"].get("finalizers") or ())
+            FilesystemView(item.name, read_status(FilesystemStatus, item.status).in_use, item.is_deleting)
+            async for item in kube.list(CurveFilesystem, settings.namespace, strict=True, missing_ok=True)
+            if item.cluster_name == settings.name and names.FILESYSTEM_FINALIZER in item.metadata.finalizers
         ]
     if settings.metaserver is not None or settings.storage.claim_sets:
         selector = f"{names.LABEL_CLUSTER}={settings.name}"
-        claims = [*await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)]
+        claims = await kube.list_all(PersistentVolumeClaim, settings.namespace, labels=selector, strict=True)
     if observed.deleting and observed.cluster_id:
-        volumes = await kube.list("v1", "PersistentVolume")
+        volumes = await kube.list_all(PersistentVolume, strict=True)
     else:
-        bound = [name for claim in claims if (name := claim["spec"].get("volumeName"))]
-        volumes = [found for name in bound if (found := await kube.get("v1", "PersistentVolume", name))]
-    stored = sorted(volume["metadata"]["name"] for volume in volumes if is_in_cluster(volume, observed.cluster_id))
-    self_hosted = frozenset(claim["metadata"]["name"] for claim in claims if claim["spec"].get("volumeName") in stored)
+        bound = [claim.spec.volume_name for claim in claims if claim.spec.volume_name]
+        volumes = [found for name in bound if (found := await kube.get(PersistentVolume, name))]
+    stored = sorted(volume.name for volume in volumes if is_in_cluster(volume, observed.cluster_id))
+    self_hosted = frozenset(claim.name for claim in claims if claim.spec.volume_name in stored)
     return replace(
         observed, self_hosted_claims=self_hosted, filesystems=tuple(filesystems), persistent_volumes=tuple(stored)
     )

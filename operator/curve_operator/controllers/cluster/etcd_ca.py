@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
+from curve_kube.objects.core import Secret
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.components.base import CertificateRequest, server_sans
@@ -34,8 +36,8 @@ def plan_etcd_ca(
         return
     name = settings.etcd_ca_secret
     desired = _certificates(hosts)
-    existing = {component: observed.get("Secret", settings.tls_secret(component)) for component, _ in desired}
-    etcd_ca = parse_authority(observed.get("Secret", name) or {})
+    existing = {component: observed.get(Secret, settings.tls_secret(component)) for component, _ in desired}
+    etcd_ca = parse_authority(observed.get(Secret, name))
     if etcd_ca is None:
         trusted = dict.fromkeys(pem for item in existing.values() for pem in split_pem(data(item, "ca.crt")))
         plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.is_parsable, trusted)), name))
@@ -69,11 +71,11 @@ def plan_renewal(
     settings: ClusterSettings, observed: ObservedCluster, hosts: Sequence[str], now: datetime, plan: Plan
 ) -> None:
     """Renew the expiring etcd certificates of a paused or invalid cluster, without changing the CAs that they trust."""
-    etcd_ca = parse_authority(observed.get("Secret", settings.etcd_ca_secret) or {})
+    etcd_ca = parse_authority(observed.get(Secret, settings.etcd_ca_secret))
     if etcd_ca is None or tls.expires_soon(etcd_ca.current.cert, now):
         return
     for component, sans in _certificates(hosts):
-        existing = observed.get("Secret", settings.tls_secret(component))
+        existing = observed.get(Secret, settings.tls_secret(component))
         cert = data(existing, "tls.crt")
         if tls.is_signed_by(cert, etcd_ca) and tls.expires_soon(cert, now):
             others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != etcd_ca.current.cert)
@@ -87,18 +89,20 @@ def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
     This applies to a CA without a predecessor, that is, after all of etcd's Secrets were deleted. The running members
     trust none of the new certificates, so a member that restarted alone would never become ready.
     """
-    created = (observed.get("Secret", secret) or {})["metadata"].get("creationTimestamp")
-    for pod in (each for each in observed.pods if created and component_of(each) == etcd.NAME):
-        metadata = pod["metadata"]
-        states = (each.get("state") or {} for each in (pod.get("status") or {}).get("containerStatuses") or ())
-        started = next((state["running"].get("startedAt") for state in states if "running" in state), None)
+    stored = observed.get(Secret, secret)
+    if stored is None or not stored.metadata.creation_timestamp:
+        return
+    created = parse_time(stored.metadata.creation_timestamp)
+    for pod in observed.pods:
+        if component_of(pod) != etcd.NAME or pod.is_deleting:
+            continue
+        started = next(
+            (each.state.running.started_at for each in pod.status.container_statuses if each.state.running), ""
+        )
         # Check the pod's creation time too, because the node's clock may be behind.
-        times = (started, metadata.get("creationTimestamp"))
-        if all(each and parse_time(each) < parse_time(created) for each in times) and not metadata.get(
-            "deletionTimestamp"
-        ):
-            cause = f"{metadata['name']} was started with a CA that no longer exists"
-            plan.add(Delete("v1", "Pod", metadata["name"], cause, metadata.get("resourceVersion", "")))
+        if all(time and parse_time(time) < created for time in (started, pod.metadata.creation_timestamp)):
+            cause = f"{pod.name} was started with a CA that no longer exists"
+            plan.add(Delete(Pod, pod.name, cause, pod.metadata.resource_version))
 
 
 def _certificates(hosts: Sequence[str]) -> list[CertificateRequest]:
@@ -112,8 +116,7 @@ def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
     """
     trust = etcd.trust_hash(authority.bundle())
     return all(
-        (item["spec"]["template"]["metadata"].get("annotations") or {}).get(names.ANNOTATION_TRUST, "") == trust
-        and not is_restarting(item)
+        item.spec.template.metadata.annotations.get(names.ANNOTATION_TRUST, "") == trust and not is_restarting(item)
         for item in observed.workloads(etcd.NAME)
-        if item["spec"].get("replicas") != 0
+        if item.spec.replicas != 0
     )

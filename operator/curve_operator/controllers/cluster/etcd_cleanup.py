@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.deletion import wipe_job
@@ -33,25 +35,25 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
             continue
         reason = f"{each.name} is no longer an etcd member"
         job = rosters.wipe_job_name(each.name)
-        workload = observed.get("StatefulSet", each.name)
-        if workload is not None and workload["spec"].get("replicas") != 0:
+        workload = observed.get(StatefulSet, each.name)
+        if workload is not None and workload.spec.replicas != 0:
             plan.add(Scale(each.name, 0, reason))
         elif observed.pods_of(each.name):
             # The pod is probably on a failed node. Without its StatefulSet it would break the PodDisruptionBudget.
             continue
         elif workload is not None:
-            plan.add(Delete("apps/v1", "StatefulSet", each.name, reason))
+            plan.add(Delete(StatefulSet, each.name, reason))
         elif each.kept or not safe:
             continue
         elif not each.node:
-            plan.add(Delete("v1", "PersistentVolumeClaim", names.data_claim(each.name), reason))
-        elif each.node in ready and observed.get("Job", job) is None:
+            plan.add(Delete(PersistentVolumeClaim, names.data_claim(each.name), reason))
+        elif each.node in ready and observed.get(Job, job) is None:
             places = [(etcd.WIPE_OPTION, rosters.directory(settings, each.name))]
             manifest = wipe_job(settings, observed, each.node, places, job)
             manifest["spec"]["ttlSecondsAfterFinished"] = WIPE_RETRY_SECONDS
             plan.add(Apply(manifest, reason))
     needed = {rosters.wipe_job_name(name) for name in (*before, *(each.name for each in membership.former))}
-    for (kind, name), item in sorted(observed.objects.items()):
-        ours = kind == "Job" and component_of(item) == "wipe" and name.startswith(f"{settings.etcd_service}-")
-        if ours and name not in needed:
-            plan.add(Delete("batch/v1", "Job", name, "the former etcd member's directory has been wiped"))
+    for item in observed.objects.of_kind(Job):
+        ours = component_of(item) == "wipe" and item.name.startswith(f"{settings.etcd_service}-")
+        if ours and item.name not in needed:
+            plan.add(Delete(Job, item.name, "the former etcd member's directory has been wiped"))

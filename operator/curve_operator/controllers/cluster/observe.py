@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
+from curve_kube.client import KubeClient
+from curve_kube.objects import core
+from curve_kube.objects.core import ConfigMap, Secret, Service
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.workloads import Deployment, Job, PodDisruptionBudget, StatefulSet
 from curve_operator import names
 from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
@@ -15,60 +23,51 @@ from curve_operator.clients.mds import MdsConnection, fetch_mds_view
 from curve_operator.controllers.cluster import path_conflicts
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
-from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import (
     NO_MDS,
     MdsView,
     ObservedCluster,
-    claim_spec,
     component_of,
     ready_replicas,
     ready_since,
 )
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import CurveError
 
-KINDS = (
-    ("v1", "ConfigMap"),
-    ("v1", "Secret"),
-    ("v1", "Service"),
-    ("apps/v1", "StatefulSet"),
-    ("apps/v1", "Deployment"),
-    ("policy/v1", "PodDisruptionBudget"),
-    ("batch/v1", "Job"),
-)
+KINDS = (ConfigMap, Secret, Service, StatefulSet, Deployment, PodDisruptionBudget, Job)
 
 
 async def observe(
-    kube: KubeClient, mds: MdsConnection, settings: ClusterSettings, resource: Mapping[str, Any]
+    kube: KubeClient, mds: MdsConnection, settings: ClusterSettings, resource: CurveCluster
 ) -> ObservedCluster:
     """Return the cluster's observed state. An unreachable MDS or etcd is recorded in the result, not raised."""
     selector = names.selector(settings.name)
-    *groups, pods, nodes = await asyncio.gather(
-        *(kube.list(api, kind, settings.namespace, selector, keep=_strip_unused_fields) for api, kind in KINDS),
-        kube.list("v1", "Pod", settings.namespace, selector, keep=_strip_unused_fields),
-        kube.list("v1", "Node", keep=_strip_unused_fields),
+    manifests, pods, nodes = await asyncio.gather(
+        list_owned(kube, KINDS, settings.namespace, selector),
+        kube.list_all(Pod, settings.namespace, labels=selector, strict=True),
+        list_nodes(kube),
     )
-    objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
-    deleting = bool(resource["metadata"].get("deletionTimestamp"))
+    objects = OwnedObjects(manifests)
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
     service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
     view, mds_errors, service_errors = await asyncio.gather(
-        _observe_mds(mds, settings, objects, want_names=deleting),
+        _observe_mds(mds, settings, objects, want_names=resource.is_deleting),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
         readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port),
     )
     claims: tuple[str, ...] = ()
     claim_sets = settings.storage.claim_sets or (settings.metaserver and settings.metaserver.claim_sets)
-    if settings.etcd.claim is not None or claim_sets or any(map(claim_spec, objects.values())):
-        found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)
-        claims = tuple(item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp"))
+    has_claims = any(item.spec.volume_claim_templates for item in objects.of_kind(StatefulSet))
+    if settings.etcd.claim is not None or claim_sets or has_claims:
+        found = await kube.list_all(PersistentVolumeClaim, settings.namespace, labels=selector, strict=True)
+        claims = tuple(item.name for item in found if not item.is_deleting)
     observed = ObservedCluster(
         resource=resource,
         objects=objects,
         pods=pods,
-        nodes=[parse_node(item) for item in nodes],
+        nodes=nodes,
         mds_view=view,
         readiness_errors=mds_errors | service_errors,
         claims=claims,
@@ -77,23 +76,33 @@ async def observe(
         observed, etcd=await etcd.fetch_status(settings, observed, load_or_rebuild(settings, observed).names)
     )
     if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
-        cluster = await mds.cluster(settings, objects.get(("Secret", settings.client_secret)))
+        cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
         observed = replace(observed, backups=await fetch_backup_view(cluster))
     if view is not NO_MDS and observed.stranded_pods("snapshotclone"):
         with suppress(CurveError):
-            cluster = await mds.cluster(settings, objects.get(("Secret", settings.client_secret)))
+            cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
             observed = replace(observed, service_members=await fetch_service_members(cluster))
     return await with_dependents(kube, settings, observed)
 
 
-def _strip_unused_fields(item: dict[str, Any]) -> dict[str, Any]:
-    """Strip the fields that planning never reads. On large clusters they account for most of the memory used."""
-    item["metadata"].pop("managedFields", None)
-    if item["kind"] == "Pod" and "spec" in item:
-        item["spec"] = {key: value for key, value in item["spec"].items() if key == "nodeName"}
-    if item["kind"] == "Node" and "status" in item:
-        item["status"].pop("images", None)
-    return item
+async def list_owned(
+    kube: KubeClient, kinds: Iterable[type[KubeObject]], namespace: str, selector: str
+) -> list[Manifest]:
+    """Return the manifests of the objects of several kinds that a label selector matches."""
+    found = []
+
+    async def list_kind(kind: type[KubeObject]) -> None:
+        async for manifest in kube.list_manifests(kind, namespace, labels=selector):
+            # On a large cluster, these records would take most of the operator's memory.
+            manifest["metadata"].pop("managedFields", None)
+            found.append(manifest)
+
+    await asyncio.gather(*map(list_kind, kinds))
+    return found
+
+
+async def list_nodes(kube: KubeClient) -> list[Node]:
+    return [parse_node(item) async for item in kube.list(core.Node, strict=True)]
 
 
 async def observe_path_conflicts(
@@ -110,25 +119,34 @@ async def observe_path_conflicts(
     desired = path_conflicts.path_claims(settings, observed)
     if all(claim.held for claim in desired):
         return {}
-    others = [
-        item
-        for item in await kube.list_custom(names.KIND)
-        if (item["metadata"]["namespace"], item["metadata"]["name"]) != (settings.namespace, settings.name)
-    ]
+    clusters = await kube.list_all(CurveCluster, strict=True, missing_ok=True)
+    others = [item for item in clusters if (item.namespace, item.name) != (settings.namespace, settings.name)]
     if not others:
         return {}
-    selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
-    places = namespaces or ("",)
-    workloads = [item for place in places for item in await kube.list("apps/v1", "StatefulSet", place, selector)]
+    workloads = await _list_workloads_by_cluster(kube, namespaces)
     return path_conflicts.find_conflicts(observed.resource, desired, others, workloads, observed.nodes)
 
 
+async def _list_workloads_by_cluster(
+    kube: KubeClient, namespaces: Sequence[str]
+) -> dict[tuple[str, str], OwnedObjects]:
+    """Return the StatefulSets in the watched namespaces, by the namespace and name of their cluster."""
+    selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
+    by_cluster: dict[tuple[str, str], list[Manifest]] = {}
+    for namespace in namespaces or ("",):
+        for manifest in await list_owned(kube, [StatefulSet], namespace, selector):
+            item = from_manifest(StatefulSet, manifest)
+            cluster = item.metadata.labels.get(names.LABEL_INSTANCE, "")
+            by_cluster.setdefault((item.namespace, cluster), []).append(manifest)
+    return {key: OwnedObjects(manifests) for key, manifests in by_cluster.items()}
+
+
 async def _observe_mds(
-    connection: MdsConnection, settings: ClusterSettings, objects: Mapping[tuple[str, str], Any], *, want_names: bool
+    connection: MdsConnection, settings: ClusterSettings, objects: OwnedObjects, *, want_names: bool
 ) -> MdsView:
-    if ready_replicas(objects.get(("StatefulSet", settings.mds_service))) == 0:
+    if ready_replicas(objects.get(StatefulSet, settings.mds_service)) == 0:
         return NO_MDS
-    secret = objects.get(("Secret", settings.client_secret))
+    secret = objects.get(Secret, settings.client_secret)
     if settings.tls and secret is None:
         return NO_MDS
     try:
@@ -138,16 +156,14 @@ async def _observe_mds(
     return await fetch_mds_view(client, want_names=want_names, volumes=settings.storage.enabled)
 
 
-def parse_node(item: Mapping[str, Any]) -> Node:
+def parse_node(item: core.Node) -> Node:
     """Convert a Kubernetes Node object to the fields that the operator needs."""
-    spec = item.get("spec") or {}
-    conditions = {entry["type"]: entry["status"] for entry in (item.get("status") or {}).get("conditions") or []}
     return Node(
-        name=item["metadata"]["name"],
-        labels=item["metadata"].get("labels") or {},
-        taints=tuple(spec.get("taints") or ()),
-        unschedulable=bool(spec.get("unschedulable")),
-        ready=conditions.get("Ready") == "True",
+        name=item.name,
+        labels=item.metadata.labels,
+        taints=item.spec.taints,
+        unschedulable=item.spec.unschedulable,
+        ready=item.is_ready,
         ready_since=ready_since(item),
-        kernel=((item.get("status") or {}).get("nodeInfo") or {}).get("kernelVersion", ""),
+        kernel=item.status.node_info.kernel_version,
     )

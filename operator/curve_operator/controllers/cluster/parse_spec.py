@@ -3,48 +3,48 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from curve_kube.objects.custom import LAST_APPLIED, CustomResource
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.components import chunkserver, dashboard, etcd, mds, metaserver, snapshotclone
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
 from curve_storage.model.feature_level import LEVEL
 
-LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
-
 M = TypeVar("M", bound=BaseModel)
 
 
-def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> ClusterSettings:
+def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSettings:
     """Parse a CurveCluster. Invalid combinations of fields are returned in `ClusterSettings.problems`.
 
     Raises:
         InvalidArgument: The spec does not match the schema.
     """
-    metadata = resource["metadata"]
-    spec = validated(ClusterSpec, resource.get("spec") or {}, names.KIND, metadata)
-    reader = SpecReader(spec, f"{metadata['namespace']}_{metadata['name']}")
+    spec = validated(ClusterSpec, resource)
+    status = read_status(ClusterStatus, resource.status)
+    reader = SpecReader(spec, f"{resource.namespace}_{resource.name}")
     # After a rollback, the operator must not replace running daemons with ones that the cluster would reject.
-    if (level := (resource.get("status") or {}).get("featureLevel", 0)) > LEVEL:
+    if (level := status.feature_level) > LEVEL:
         reader.problems.append(
             f"the cluster is at feature level {level}, but this operator supports only up to level {LEVEL}, so it "
             "leaves the daemons unchanged: upgrade Curve again"
         )
-    report_pruned_fields(reader, ClusterSpec, resource)
-    annotations = metadata.get("annotations") or {}
+    report_pruned_fields(reader, ClusterSpec, resource, is_deployed=bool(status.cluster_id))
+    annotations = resource.metadata.annotations
     wipe = spec.cleanup_confirm == "Confirm"
     settings = ClusterSettings(
-        name=metadata["name"],
-        namespace=metadata["namespace"],
-        uid=metadata["uid"],
-        generation=metadata.get("generation", 0),
+        name=resource.name,
+        namespace=resource.namespace,
+        uid=resource.uid,
+        generation=resource.metadata.generation,
         image=spec.image or default_image,
         pull_policy=spec.image_pull_policy or "IfNotPresent",
         pull_secrets=tuple(spec.image_pull_secrets or ()),
@@ -52,7 +52,7 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
         data_dir=reader.data_dir,
         tls=spec.tls.enabled,
         log_level=spec.log_level,
-        confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
+        confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == resource.name,
         wipe_data=wipe,
         paused=names.is_paused(annotations),
         etcd=etcd.parse_spec(reader, annotations),
@@ -69,7 +69,9 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
     return replace(settings, notes=tuple(dict.fromkeys(reader.notes)), problems=tuple(dict.fromkeys(reader.problems)))
 
 
-def report_pruned_fields(reader: SpecReader, model: type[BaseModel], resource: Mapping[str, Any]) -> None:
+def report_pruned_fields(
+    reader: SpecReader, model: type[BaseModel], resource: CustomResource, *, is_deployed: bool
+) -> None:
     """Report to `reader` each unknown field that the API server dropped from the manifest of a resource.
 
     The API server rejects unknown fields only in a server-side apply, or if the client asks for strict validation. Any
@@ -79,12 +81,12 @@ def report_pruned_fields(reader: SpecReader, model: type[BaseModel], resource: M
     later. From then on it is only a note, because the annotation may be stale and must not stop repairs.
     """
     try:
-        applied = json.loads(resource["metadata"]["annotations"][LAST_APPLIED])["spec"]
+        applied = json.loads(resource.metadata.annotations[LAST_APPLIED])["spec"]
     except (KeyError, TypeError, ValueError):
         return
     # An unknown field that was stored is from the CRD of a newer version, and must not prevent a rollback.
-    pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.get("spec"))
-    messages = reader.notes if (resource.get("status") or {}).get("clusterId") else reader.problems
+    pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.spec)
+    messages = reader.notes if is_deployed else reader.problems
     messages += [
         f'unknown field "spec.{field}" in the applied manifest: correct or remove it, and apply the manifest again'
         for field in sorted(pruned)
@@ -99,19 +101,19 @@ def _unknown_fields(model: type[BaseModel], spec: object) -> set[str]:
     return set()
 
 
-def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapping[str, Any]) -> M:
-    """Validate a spec against its model.
+def validated(model: type[M], resource: CustomResource) -> M:
+    """Validate a resource's spec against its model.
 
     Raises:
         InvalidArgument: The spec is invalid. The message names the first invalid field.
     """
     try:
-        return model.model_validate(spec)
+        return model.model_validate(resource.spec)
     except ValidationError as error:
         first = error.errors()[0]
         field = ".".join(str(part) for part in first["loc"])
         raise InvalidArgument(
             f"spec.{field}: {first['msg']}",
-            where=f"{kind} {metadata['namespace']}/{metadata['name']}",
+            where=f"{resource.resource.kind} {resource.namespace}/{resource.name}",
             todo="Correct the field with kubectl edit or kubectl apply",
         ) from error

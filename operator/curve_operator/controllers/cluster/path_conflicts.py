@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
+from curve_kube.objects.custom import CurveCluster, CustomResource
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.components import COMPONENTS, etcd
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.model.observed import ObservedCluster, host_path
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import InvalidArgument
 
-Manifest = Mapping[str, Any]
 MAX_NODES_SHOWN = 3
 """The maximum number of nodes that a message lists."""
 
@@ -38,9 +39,7 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
 
     If `settings` is None, the spec is invalid and only the held paths are known.
     """
-    held = {
-        found for (kind, _), item in observed.objects.items() if kind == "StatefulSet" and (found := host_path(item))
-    }
+    held = {found for item in observed.objects.of_kind(StatefulSet) if (found := host_path(item))}
     # The data is still on the node even if someone has deleted the StatefulSet.
     held |= {
         (item.node, item.path)
@@ -58,10 +57,10 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
 
 
 def find_conflicts(
-    resource: Manifest,
+    resource: CustomResource,
     desired: Sequence[PathClaim],
-    others: Sequence[Manifest],
-    workloads: Sequence[Manifest],
+    others: Sequence[CurveCluster],
+    workloads: Mapping[tuple[str, str], OwnedObjects],
     nodes: Sequence[Node],
 ) -> dict[tuple[str, str], str]:
     """Return a message for each (node, path) that `resource` would take from another cluster.
@@ -72,7 +71,7 @@ def find_conflicts(
         resource: The cluster to check.
         desired: The host paths that this cluster uses or requests.
         others: All other cluster resources.
-        workloads: The StatefulSets of all clusters.
+        workloads: The StatefulSets of each cluster, by its namespace and name.
         nodes: The Kubernetes nodes.
     """
     found: dict[tuple[str, str, str], list[str]] = {}
@@ -82,7 +81,8 @@ def find_conflicts(
             new.setdefault(claim.node, []).append(claim)
     for other in others:
         first = _creation_order(other) < _creation_order(resource)
-        for theirs in _claims_of(other, workloads, nodes):
+        their_workloads = workloads.get((other.namespace, other.name), OwnedObjects())
+        for theirs in _claims_of(other, their_workloads, nodes):
             if not theirs.held and not first:
                 continue
             for claim in new.get(theirs.node, ()):
@@ -99,27 +99,20 @@ def _conflict_message(path: str, theirs: str, cluster: str, nodes: Sequence[str]
     )
 
 
-def _claims_of(resource: Manifest, workloads: Sequence[Manifest], nodes: Sequence[Node]) -> list[PathClaim]:
-    metadata = resource["metadata"]
-    mine = {
-        (item["kind"], item["metadata"]["name"]): item
-        for item in workloads
-        if item["metadata"].get("namespace") == metadata["namespace"]
-        and (item["metadata"].get("labels") or {}).get(names.LABEL_INSTANCE) == metadata["name"]
-    }
+def _claims_of(resource: CurveCluster, workloads: OwnedObjects, nodes: Sequence[Node]) -> list[PathClaim]:
     try:
         settings = parse_cluster(resource, default_image="")
     except InvalidArgument:
         settings = None
-    return path_claims(settings, ObservedCluster(resource, mine, nodes=nodes))
+    return path_claims(settings, ObservedCluster(resource, workloads, nodes=nodes))
 
 
-def _creation_order(resource: Manifest) -> tuple[str, str]:
-    return str(resource["metadata"].get("creationTimestamp", "")), str(resource["metadata"]["uid"])
+def _creation_order(resource: CustomResource) -> tuple[str, str]:
+    return resource.metadata.creation_timestamp, resource.uid
 
 
-def _name(resource: Manifest) -> str:
-    return f"{names.KIND} {resource['metadata']['namespace']}/{resource['metadata']['name']}"
+def _name(resource: CurveCluster) -> str:
+    return f"{names.KIND} {resource.namespace}/{resource.name}"
 
 
 def _overlap(one: str, other: str) -> bool:

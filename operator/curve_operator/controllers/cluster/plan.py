@@ -84,7 +84,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
             *(item for component in COMPONENTS for item in component.objects(context)),
             manifests.client_config_map(settings),
         ],
-        observed.get,
+        observed.objects,
     )
     plan_budget(context, plan)
     progress: dict[str, Progress] = {}

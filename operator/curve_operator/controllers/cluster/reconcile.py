@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any
 
-from curve_operator import names
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveCluster
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.cluster import metrics
@@ -21,7 +21,6 @@ from curve_operator.controllers.cluster.observe import observe, observe_path_con
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.status import build_status
-from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import REQUEUE_CHANGED, REQUEUE_IDLE, REQUEUE_WAITING, ReconcileResult
 from curve_operator.status.publisher import StatusPublisher, rejected_status
 from curve_storage.errors import InvalidArgument
@@ -48,7 +47,7 @@ class ClusterReconciler:
 
     @property
     def _publisher(self) -> StatusPublisher:
-        return StatusPublisher(self.kube, names.KIND, self.identity, self.is_leader, self.wall)
+        return StatusPublisher(self.kube, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
         for cluster, connection in self._connections.items():
@@ -61,7 +60,7 @@ class ClusterReconciler:
 
         An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
         """
-        resource = await self.kube.get(names.API, names.KIND, name, namespace)
+        resource = await self.kube.get(CurveCluster, name, namespace)
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
@@ -74,15 +73,13 @@ class ClusterReconciler:
             )
         )
 
-    async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
-        namespace = resource["metadata"]["namespace"]
-        name = resource["metadata"]["name"]
+    async def _reconcile(self, resource: CurveCluster, now: datetime) -> float:
         try:
             settings = parse_cluster(resource, default_image=self.image)
         except InvalidArgument as error:
             await self._publisher.publish(resource, rejected_status(ClusterStatus, resource, str(error), now))
             return REQUEUE_IDLE
-        mds = self._connections.setdefault(f"{namespace}/{name}", MdsConnection())
+        mds = self._connections.setdefault(f"{resource.namespace}/{resource.name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
         taken = await observe_path_conflicts(self.kube, settings, observed, self.namespaces)
         # A running cluster must continue with the paths that it has, so a conflict only excludes the new ones.

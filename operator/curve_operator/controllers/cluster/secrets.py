@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
 
+from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.components import COMPONENTS, etcd
 from curve_operator.kube.secrets import data
@@ -25,8 +24,8 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     _plan_keyring(settings, observed, now, plan)
     if not settings.tls:
         return
-    secret = observed.get("Secret", settings.ca_secret)
-    authority = parse_authority(secret) if secret else None
+    secret = observed.get(Secret, settings.ca_secret)
+    authority = parse_authority(secret)
     if authority is None:
         what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
         plan.add(
@@ -40,7 +39,7 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
         plan.add(StoreAuthority(step, reason))
     _plan_node_trust_bundle(settings, observed, step, plan)
     for component, sans in _certificates(settings):
-        existing = observed.get("Secret", settings.tls_secret(component))
+        existing = observed.get(Secret, settings.tls_secret(component))
         cert = data(existing, "tls.crt")
         key = data(existing, "tls.key")
         cause = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
@@ -52,13 +51,13 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
 
 def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
     """Renew the certificates of a paused or invalid cluster, because they expire regardless."""
-    authority = parse_authority(observed.get("Secret", settings.ca_secret) or {})
+    authority = parse_authority(observed.get(Secret, settings.ca_secret))
     if authority is None or tls.expires_soon(authority.current.cert, now):
         # A new certificate cannot outlive its CA, so renewing would not help.
         return
     for component, sans in _certificates(settings):
         name = settings.tls_secret(component)
-        if tls.expires_soon(data(observed.get("Secret", name), "tls.crt"), now):
+        if tls.expires_soon(data(observed.get(Secret, name), "tls.crt"), now):
             plan.add(issue_certificate(settings, authority, component, sans, "the certificate expires soon"))
 
 
@@ -81,7 +80,7 @@ def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[
     secrets = {"ca": settings.ca_secret, "etcd-ca": settings.etcd_ca_secret}
     components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings))]
     secrets |= {component: settings.tls_secret(component) for component in components}
-    found = {role: data(observed.get("Secret", name), "tls.crt") for role, name in secrets.items()}
+    found = {role: data(observed.get(Secret, name), "tls.crt") for role, name in secrets.items()}
     return {role: tls.expires_at(cert) for role, cert in found.items() if tls.is_parsable(cert)}
 
 
@@ -97,19 +96,19 @@ def _plan_node_trust_bundle(
     settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
 ) -> None:
     """Plan the Secret that CSI node plugins mount, so that it holds only the CA certificates and no private key."""
-    existing = observed.get("Secret", settings.trust_secret)
+    existing = observed.get(Secret, settings.trust_secret)
     if data(existing, "ca.crt") != authority.bundle():
         cause = "trust bundle of nodes: " + ("the CAs changed" if existing else "the Secret does not exist")
         plan.add(IssueCertificate(authority, settings.trust_secret, "", (), "client", cause, keep=(b"", b"")))
 
 
 def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
-    secret = observed.get("Secret", settings.keyring_secret)
+    secret = observed.get(Secret, settings.keyring_secret)
     document = data(secret, "keyring.json")
-    if not document:
+    if secret is None or not document:
         plan.add(StoreKeyring("the cluster has no token signing keys yet"))
         return
-    history = ((secret or {}).get("metadata", {}).get("annotations") or {}).get(names.ANNOTATION_KEYRING, "")
+    history = secret.metadata.annotations.get(names.ANNOTATION_KEYRING, "")
     try:
         ring = keyring.parse(document, history, now)
     except (ValueError, KeyError, TypeError):
@@ -131,14 +130,12 @@ def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: dat
 def _trusted_certificates(settings: ClusterSettings, observed: ObservedCluster) -> tuple[bytes, ...]:
     """Return the CA certificates that daemons and clients currently trust, excluding those of etcd."""
     etcd_secrets = (settings.etcd_ca_secret, settings.tls_secret("etcd"), settings.tls_secret(names.ETCD_CLIENT))
-    found = [
-        item for (kind, name), item in sorted(observed.objects.items()) if kind == "Secret" and name not in etcd_secrets
-    ]
+    found = [item for item in observed.objects.of_kind(Secret) if item.name not in etcd_secrets]
     bundles = [data(item, "ca.crt") for item in found]
     return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.is_parsable(pem)))
 
 
-def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:
+def parse_authority(secret: Secret | None) -> tls.Authority | None:
     """Return the CA stored in the Secret, or None if it is missing or malformed."""
     cert = data(secret, "tls.crt")
     key = data(secret, "tls.key")

@@ -55,8 +55,8 @@ def build_status(
     counts = {component.NAME: component.count(context) for component in COMPONENTS}
     desired = sum(count.desired for count in counts.values())
     running = sum(count.ready for count in counts.values())
-    meta_pool_created = bool(before.get("metaPoolCreated") or mds.pool(META_POOL))
-    pool_created = bool(before.get("poolCreated") or mds.pool(DEFAULT_POOL))
+    meta_pool_created = bool(before.meta_pool_created or mds.pool(META_POOL))
+    pool_created = bool(before.pool_created or mds.pool(DEFAULT_POOL))
     if not settings.storage.enabled:
         pool_created = meta_pool_created
     waiting = [*plan.waiting]
@@ -99,7 +99,7 @@ def build_status(
         metaservers=_disks(_started(layout.metaservers, observed), layout.metaservers_removed, observed, plan, now),
         metaservers_released=sorted(
             {
-                *(before.get("metaserversReleased") or ()),
+                *(before.metaservers_released),
                 *(plan.released & {m.name for m in layout.metaservers_removed}),
             }
         ),
@@ -114,17 +114,17 @@ def build_status(
         copysets=CopysetCount(total=mds.copysets, healthy=mds.copysets_healthy, available=mds.copysets_available),
         capacity=_capacity(observed),
         pools=_pools(observed),
-        volumes=mds.volumes if mds.known else int(before.get("volumes") or 0),
-        store_volumes=len(observed.store_volumes) if mds.known else int(before.get("storeVolumes") or 0),
-        filesystems=len(mds.filesystems) if mds.known else int(before.get("filesystems") or 0),
+        volumes=mds.volumes if mds.known else before.volumes,
+        store_volumes=len(observed.store_volumes) if mds.known else before.store_volumes,
+        filesystems=len(mds.filesystems) if mds.known else before.filesystems,
         filesystems_in_use=_count_filesystems_in_use(observed),
         cluster_id=observed.cluster_id,
         pool_created=pool_created,
         meta_pool_created=meta_pool_created,
-        feature_level=mds.level or int(before.get("featureLevel") or 0),
+        feature_level=mds.level or before.feature_level,
         last_backup=last_success(settings, observed),
         mds_leader=mds.leader,
-        version=", ".join(mds.versions) or str(before.get("version") or ""),
+        version=", ".join(mds.versions) or before.version,
         versions=list(mds.versions),
         endpoints=Endpoints(
             mds=settings.mds_addresses,
@@ -132,7 +132,7 @@ def build_status(
             client_config_map=settings.client_config,
             client_secret=settings.client_secret if settings.tls else "",
         ),
-        conditions=merge_conditions(updates, before.get("conditions") or [], settings.generation, now),
+        conditions=merge_conditions(updates, before.conditions, settings.generation, now),
     )
 
 
@@ -148,7 +148,7 @@ def _phase(
         return "Creating" if observed.workloads("etcd") or observed.workloads("mds") else "Pending"
     if plan.updating:
         return "Updating"
-    if observed.status.get("phase") in (None, "Pending", "Creating"):
+    if observed.status.phase in ("Pending", "Creating"):
         # A new cluster gets its block pool before its other daemons have started. That is not an outage.
         late = ("MetaserverReady", "MetaPoolReady", snapshotclone.CONDITION)
         starting = any(each.ok is False and each.type in late for each in plan.conditions)
@@ -204,7 +204,7 @@ def _message(settings: ClusterSettings, phase: str, health: str, waiting: list[s
 def _pools(observed: ObservedCluster) -> list[PoolStatus]:
     # A CEL rule reads from this list which pools exist, so it must outlast an outage of the MDS.
     if not observed.mds.known:
-        return [PoolStatus.model_validate(item) for item in observed.status.get("pools") or ()]
+        return observed.status.pools
     groups: dict[str, list[PoolView]] = {}
     for item in observed.mds.pools:
         groups.setdefault(split_pool_name(item.name)[0], []).append(item)
@@ -224,7 +224,7 @@ def _pools(observed: ObservedCluster) -> list[PoolStatus]:
 def _capacity(observed: ObservedCluster) -> Capacity:
     mds = observed.mds
     if not mds.known:
-        return Capacity.model_validate(observed.status.get("capacity") or {})
+        return observed.status.capacity
     usable = mds.capacity
     used = mds.used
     return Capacity(
@@ -257,7 +257,7 @@ def _started(metaservers: Sequence[Slot], observed: ObservedCluster) -> list[Slo
 def _count_filesystems_in_use(observed: ObservedCluster) -> int:
     """Return the number of file systems that block the cluster's deletion."""
     if not observed.mds.known:
-        return int(observed.status.get("filesystemsInUse") or 0)
+        return observed.status.filesystems_in_use
     unmanaged = set(observed.mds.filesystems) - {item.name for item in observed.filesystems}
     # CurveFilesystems that are in use count even if the MDS no longer knows them.
     return len(unmanaged) + sum(bool(item.in_use) for item in observed.filesystems)
@@ -267,7 +267,7 @@ def _disks(
     slots: Sequence[Slot], removed: Sequence[ExistingDaemon], observed: ObservedCluster, plan: Plan, now: datetime
 ) -> list[DiskStatus]:
     known = match_daemon_ids(observed)
-    before = status_entries(observed)
+    removed_at = {name: entry.removed_at for name, entry in status_entries(observed).items()}
     found = [_disk(slot, observed) for slot in slots] + [
         DiskStatus(
             name=item.name,
@@ -279,7 +279,7 @@ def _disks(
             target_zone=item.target_zone,
             state="Removed",
             message=plan.removal_messages.get(item.name, ""),
-            removed_at=before.get(item.name, {}).get("removedAt") or now.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            removed_at=removed_at.get(item.name) or now.strftime("%Y-%m-%dT%H:%M:%SZ"),
         )
         for item in removed
     ]

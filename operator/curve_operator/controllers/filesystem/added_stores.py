@@ -10,10 +10,12 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+import msgspec
+
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import AddStore, DeleteVolume, DrainStore, FilesystemPlan
 from curve_operator.controllers.filesystem.objectserver import plan_object_servers
-from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, StoreObjects
 from curve_operator.controllers.filesystem.settings import FilesystemSettings, bucket_location
 from curve_operator.model.actions import ConditionUpdate, Delete
 from curve_storage.fs.protocol.store_table import StorePhase
@@ -24,14 +26,16 @@ def view_of(observed: ObservedFilesystem, number: int, volume_id: int = 0) -> Ob
 
     That file system appears not to exist yet. This lets the code that plans the first store plan the others too.
     """
-    items = observed.added_objects.get(number, ())
-    name = names.added_store(observed.resource["metadata"]["name"], number)
+    store = observed.added_objects.get(number, StoreObjects())
+    metadata = msgspec.structs.replace(
+        observed.resource.metadata, name=names.added_store(observed.resource.name, number)
+    )
     return replace(
         observed,
-        resource={"metadata": {**observed.resource["metadata"], "name": name}, "status": {"volumeId": volume_id}},
+        resource=msgspec.structs.replace(observed.resource, metadata=metadata, status={"volumeId": volume_id}),
         reported=replace(observed.reported, volume=observed.reported.added_volumes.get(number), stray=None, sharing=()),
-        objects={(item["kind"], item["metadata"]["name"]): item for item in items if item["kind"] != "Pod"},
-        pods=[item for item in items if item["kind"] == "Pod"],
+        objects=store.objects,
+        pods=store.pods,
     )
 
 
@@ -160,8 +164,8 @@ def plan_removal(
     """
     view = view_of(observed, number)
     reason = "the store is no longer in use"
-    for (kind, name), item in sorted(view.objects.items()):
-        plan.add(Delete(item["apiVersion"], kind, name, reason))
+    for item in view.objects:
+        plan.add(Delete(type(item), item.name, reason))
     if view.objects or view.volume is None or keep_volume:
         return bool(view.objects)
     if not view.running_pods(now):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from curve_operator import names
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveFilesystem
 from curve_operator.clients.mds import MdsConnection
+from curve_operator.controllers.changes import apply_manifest, set_finalizers
 from curve_operator.controllers.filesystem import store_volume_client
 from curve_operator.controllers.filesystem.actions import (
     AddPartitions,
@@ -22,7 +24,6 @@ from curve_operator.controllers.filesystem.actions import (
 )
 from curve_operator.controllers.filesystem.observe import connect, with_timeout
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
-from curve_operator.kube.client import KubeClient
 from curve_operator.model.actions import Apply, Delete, SetFinalizers
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
@@ -63,11 +64,10 @@ async def apply_plan(
     """
     if not plan.actions and not plan.calls:
         return [], False
-    metadata = observed.resource["metadata"]
-    name = metadata["name"]
-    namespace = metadata["namespace"]
-    current = await kube.get(names.API, names.FILESYSTEM_KIND, name, namespace)
-    if current is None or current["metadata"]["uid"] != metadata["uid"]:
+    name = observed.resource.name
+    namespace = observed.resource.namespace
+    current = await kube.get(CurveFilesystem, name, namespace)
+    if current is None or current.uid != observed.resource.uid:
         return [], True
     errors = []
     changed = False
@@ -80,14 +80,12 @@ async def apply_plan(
         try:
             match action:
                 case Apply(manifest=manifest):
-                    before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {"metadata": {}}
-                    after = await kube.apply(dict(manifest), names.FIELD_MANAGER)
-                    changed |= before["metadata"].get("resourceVersion") != after["metadata"].get("resourceVersion")
+                    changed |= await apply_manifest(kube, observed.objects, manifest)
                 case Delete():
-                    await kube.delete(action.api, action.kind, action.name, namespace, version=action.version)
+                    await kube.delete(action.object_type, action.name, namespace, version=action.version)
                     changed = True
                 case SetFinalizers(finalizers=finalizers):
-                    await kube.set_finalizers(names.FILESYSTEM_KIND, metadata, finalizers)
+                    await set_finalizers(kube, observed.resource, finalizers)
                     changed = True
                 case _:
                     raise AssertionError(f"unsupported action in a file system plan: {action.reason}")

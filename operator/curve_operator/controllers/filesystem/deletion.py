@@ -100,7 +100,7 @@ def plan_teardown(
         if to_delete:
             plan.wait_for(f"file system {names.abbreviate([each.name for each in to_delete])} to be deleted")
             return
-    waited = now - parse_time(observed.resource["metadata"]["deletionTimestamp"])
+    waited = now - parse_time(observed.resource.metadata.deletion_timestamp)
     if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
         plan.wait_for(reported.error)
         return
@@ -121,8 +121,8 @@ def plan_teardown(
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
     # This resource's file system has been deleted by now, so one that the MDS still lists under this name is another.
     name_conflict = reported.record is not None and not desired.confirmed
-    for (kind, name), item in sorted(observed.objects.items(), reverse=True):
-        plan.add(Delete(item["apiVersion"], kind, name, "the file system is being deleted"))
+    for item in reversed(list(observed.objects)):
+        plan.add(Delete(type(item), item.name, "the file system is being deleted"))
     left = [
         added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not reached)
         for number in sorted({*observed.added_objects, *reported.added_volumes})

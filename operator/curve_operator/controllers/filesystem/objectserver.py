@@ -5,6 +5,9 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.components.base import SOME_MISSING
@@ -18,7 +21,6 @@ from curve_operator.model.observed import is_up, pod_failure, ready_replicas, re
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings, PodOptions, options_of
 from curve_operator.planning import manifests, mds_spread
-from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.model.holder import ObjectServerHolder
@@ -48,7 +50,7 @@ def plan_object_servers(
         return problem
     name = names.store_name(desired.name)
     labels = names.store_labels(cluster.name, desired.name)
-    config = configuration(desired, cluster, observed.volume.id if observed.volume else observed.status["volumeId"])
+    config = configuration(desired, cluster, observed.volume.id if observed.volume else observed.status.volume_id)
     config_map = {
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -69,22 +71,22 @@ def plan_object_servers(
     )
     # Otherwise two pods that cannot start would block every node drain.
     budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
-    if observed.cluster_status.get("featureLevel", 0) > LEVEL:
+    if observed.cluster_status.feature_level > LEVEL:
         # After a rollback, object servers stay as they are, like the cluster's other daemons.
         plan.notes.append("the object servers are left unchanged, because the operator is too old for the cluster")
     else:
         plan_objects(
-            plan, [manifests.complete(cluster, config_map), manifests.complete(cluster, service), budget], observed.get
+            plan,
+            [manifests.complete(cluster, config_map), manifests.complete(cluster, service), budget],
+            observed.objects,
         )
         workload = _workload(desired, cluster, pods, config)
-        if (
-            plan_rollout(plan, "object server", [workload], lambda each: observed.get("Deployment", each), gate=gate)
-            and not gate
-        ):
+        is_current = plan_rollout(plan, "object server", [workload], observed.objects, gate=gate)
+        if is_current and not gate:
             _plan_spread(observed, pods, now, plan)
-    ready = ready_replicas(observed.get("Deployment", name))
-    staying = (pod for pod in observed.live_pods if not pod["metadata"].get("deletionTimestamp"))
-    why = next((f" ({pod['metadata']['name']}: {text})" for pod in staying if (text := pod_failure(pod))), "")
+    ready = ready_replicas(observed.get(Deployment, name))
+    staying = (pod for pod in observed.live_pods if not pod.is_deleting)
+    why = next((f" ({pod.name}: {text})" for pod in staying if (text := pod_failure(pod))), "")
     if ready >= PODS:
         if why:
             plan.notes.append(f"the previous object server pods keep serving because a new one is not running{why}")
@@ -126,13 +128,14 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
 
 def _restart_blocker(cluster: ClusterSettings, observed: ObservedFilesystem) -> str:
     """Return why object servers must not be restarted now, or "" if they may be."""
-    busy = cluster.paused or observed.cluster_status.get("phase") == "Updating"
-    behind = observed.cluster_status.get("observedGeneration") != cluster.generation
+    busy = cluster.paused or observed.cluster_status.phase == "Updating"
+    behind = observed.cluster_status.observed_generation != cluster.generation
     return "the cluster's daemons must be updated first" if busy or behind else ""
 
 
 def _pod_options(desired: FilesystemSettings, observed: ObservedFilesystem) -> PodOptions:
-    common = Daemon.model_validate({"placement": (observed.cluster_resource or {}).get("spec", {}).get("placement")})
+    cluster_spec = observed.cluster_resource.spec if observed.cluster_resource else {}
+    common = Daemon.model_validate({"placement": cluster_spec.get("placement")})
     return options_of(desired.spec.object_server, common, desired.config)
 
 
@@ -145,7 +148,7 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
         Node(
             node.name,
             node.labels,
-            tuple(each for each in node.taints if not each["key"].startswith(_NODE_STATE_TAINT_PREFIX)),
+            tuple(each for each in node.taints if not each.key.startswith(_NODE_STATE_TAINT_PREFIX)),
         )
         for node in observed.nodes
         if node.name != observed.only_node
@@ -159,7 +162,7 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
     """Delete the standby object server pod if it shares a node with the active one while another node is free."""
     holder = observed.volume.holder if observed.volume else None
     active = host_of(holder.address) if isinstance(holder, ObjectServerHolder) else ""
-    others = [pod for pod in observed.live_pods if (pod.get("status") or {}).get("podIP") != active]
+    others = [pod for pod in observed.live_pods if pod.status.pod_ip != active]
     steady = sum(
         is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.MOVE_INTERVAL for pod in observed.live_pods
     )
@@ -168,10 +171,10 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
     free = [
         node for node in observed.nodes if node.name != observed.only_node and mds_spread.can_schedule(node, options)
     ]
-    metadata = others[0]["metadata"]
-    if free and mds_spread.may_move(metadata, options, mds_spread.latest_arrival(free, observed.daemons, now), now):
-        why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} is free"
-        plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
+    standby = others[0]
+    if free and mds_spread.may_move(standby, options, mds_spread.latest_arrival(free, observed.daemons, now), now):
+        why = f"{standby.name} shares its node with the other object server, and {free[0].name} is free"
+        plan.add(Delete(Pod, standby.name, why, standby.metadata.resource_version))
 
 
 def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> Manifest:

@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
+from curve_kube.client import KubeClient
+from curve_kube.objects.catalog import kind_of
+from curve_kube.objects.core import ConfigMap, Secret, Service
+from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume
+from curve_kube.objects.workloads import Deployment, PodDisruptionBudget, StatefulSet
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection, describe_error
 from curve_operator.controllers.cluster.dependents import is_in_cluster
-from curve_operator.controllers.cluster.observe import parse_node
+from curve_operator.controllers.cluster.observe import list_nodes, list_owned
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem.added_stores import view_of
-from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, ReportedState
+from curve_operator.controllers.filesystem.observed import (
+    FilesystemRecord,
+    ObservedFilesystem,
+    ReportedState,
+    StoreObjects,
+)
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume_client import with_added_volumes, with_findings, with_volume
-from curve_operator.kube.client import KubeClient
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
@@ -29,12 +44,7 @@ from curve_storage.proto import mds_pb2
 
 T = TypeVar("T")
 
-KINDS = (
-    ("v1", "ConfigMap"),
-    ("v1", "Service"),
-    ("apps/v1", "Deployment"),
-    ("policy/v1", "PodDisruptionBudget"),
-)
+KINDS = (ConfigMap, Service, Deployment, PodDisruptionBudget)
 TIMEOUT = 15.0
 """The timeout of a query to the metaservers or the object store, in seconds."""
 _STATES = {pb.FILESYSTEM_STATUS_CREATING: "creating", pb.FILESYSTEM_STATUS_READY: "ready"}
@@ -56,25 +66,25 @@ async def with_timeout(seconds: float, target: str, work: Awaitable[T]) -> T:
 
 
 async def connect(kube: KubeClient, mds: MdsConnection, cluster: ClusterSettings) -> Cluster:
-    return await mds.cluster(cluster, await kube.get("v1", "Secret", cluster.client_secret, cluster.namespace))
+    return await mds.cluster(cluster, await kube.get(Secret, cluster.client_secret, cluster.namespace))
 
 
 async def observe(
-    kube: KubeClient, mds: MdsConnection, desired: FilesystemSettings, resource: Mapping[str, Any], image: str
+    kube: KubeClient, mds: MdsConnection, desired: FilesystemSettings, resource: CurveFilesystem, image: str
 ) -> ObservedFilesystem:
     """Return the file system's observed state. An unreachable cluster is recorded in the result, not raised."""
     namespace = desired.namespace
     cluster_name = desired.spec.cluster_name
     added = await _list_store_objects(kube, desired)
-    first = added.pop(0, [])
-    pods = [item for item in first if item["kind"] == "Pod"]
-    objects = {(item["kind"], item["metadata"]["name"]): item for item in first if item["kind"] != "Pod"}
-    found = await kube.get(names.API, names.KIND, cluster_name, namespace)
+    first = added.pop(0, StoreObjects())
+    found = await kube.get(CurveCluster, cluster_name, namespace)
     cluster = None
     if found is not None:
         with suppress(InvalidArgument):
             cluster = parse_cluster(found, default_image=image)
-    observed = ObservedFilesystem(resource, found, cluster, ReportedState(), objects, pods, added_objects=added)
+    observed = ObservedFilesystem(
+        resource, found, cluster, ReportedState(), first.objects, first.pods, added_objects=added
+    )
     why = _cluster_unusable_reason(desired, observed)
     if why:
         observed = replace(observed, reported=ReportedState(error=why))
@@ -84,44 +94,63 @@ async def observe(
             observed, reported=await _query_cluster(await connect(kube, mds, cluster), desired, observed)
         )
     reference = desired.spec.s3.secret_ref if desired.spec.s3 else None
-    secret = await kube.get("v1", "Secret", reference.name, namespace) if reference else None
+    secret = await kube.get(Secret, reference.name, namespace) if reference else None
     try:
         observed = replace(observed, options=desired.options(secret))
     except CurveError as error:
         observed = replace(observed, options=None, options_error=str(error))
     if (tiering := desired.spec.tiering) is not None:
         reference = tiering.s3.secret_ref
-        secret = await kube.get("v1", "Secret", reference.name, namespace) if reference else None
+        secret = await kube.get(Secret, reference.name, namespace) if reference else None
         try:
             observed = replace(observed, cold_options=desired.options(secret, tiering.s3))
         except CurveError as error:
             observed = replace(observed, cold_options_error=str(error))
     if observed.only_node or any(view_of(observed, number).only_node for number in added):
-        nodes = await kube.list("v1", "Node", keep=lambda item: {"node": parse_node(item)})
-        daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
-        observed = replace(observed, nodes=[item["node"] for item in nodes], daemons=daemons)
+        nodes = await list_nodes(kube)
+        daemons = await kube.list_all(StatefulSet, namespace, labels=names.selector(cluster_name), only_metadata=True)
+        observed = replace(observed, nodes=nodes, daemons=daemons)
     if not observed.deleting:
         return observed
-    cluster_id = str(observed.status.get("clusterId") or "")
+    cluster_id = observed.status.cluster_id
+    # The list is strict, because a volume that cannot be decoded may be one that must block the deletion.
     volumes = [
-        item for item in await kube.list("v1", "PersistentVolume") if is_in_filesystem(item, cluster_id, desired.name)
+        volume.name
+        async for volume in kube.list(PersistentVolume, strict=True)
+        if is_in_filesystem(volume, cluster_id, desired.name)
     ]
-    return replace(observed, persistent_volumes=tuple(sorted(item["metadata"]["name"] for item in volumes)))
+    return replace(observed, persistent_volumes=tuple(sorted(volumes)))
 
 
-async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> dict[int, list[dict[str, Any]]]:
+async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> dict[int, StoreObjects]:
     """Return the Kubernetes objects and the pods of the file system's stores, by the number of the store."""
     labels = names.store_labels(desired.spec.cluster_name, desired.name)
     selector = ",".join(f"{key}={value}" for key, value in labels.items() if key != names.LABEL_INSTANCE)
-    groups = await asyncio.gather(
-        *(kube.list(api, kind, desired.namespace, selector) for api, kind in (*KINDS, ("v1", "Pod")))
+    manifests, pods = await asyncio.gather(
+        list_owned(kube, KINDS, desired.namespace, selector),
+        kube.list_all(Pod, desired.namespace, labels=selector, strict=True),
     )
-    found: dict[int, list[dict[str, Any]]] = {}
-    for item in (item for group in groups for item in group):
-        name, number = names.parse_added_store(item["metadata"]["labels"].get(names.LABEL_INSTANCE, ""))
-        if name == desired.name:
-            found.setdefault(number, []).append(item)
-    return found
+    return group_by_store(desired.name, manifests, pods)
+
+
+def group_by_store(filesystem: str, manifests: Iterable[Manifest], pods: Iterable[Pod]) -> dict[int, StoreObjects]:
+    """Group objects and pods by the number of their store. Those of other file systems are left out."""
+
+    def store_of(item: KubeObject) -> int | None:
+        name, number = names.parse_added_store(item.metadata.labels.get(names.LABEL_INSTANCE, ""))
+        return number if name == filesystem else None
+
+    manifests_by_store = defaultdict(list)
+    for manifest in manifests:
+        manifests_by_store[store_of(from_manifest(kind_of(manifest), manifest))].append(manifest)
+    pods_by_store = defaultdict(list)
+    for pod in pods:
+        pods_by_store[store_of(pod)].append(pod)
+    return {
+        number: StoreObjects(OwnedObjects(manifests_by_store[number]), pods_by_store[number])
+        for number in {*manifests_by_store, *pods_by_store}
+        if number is not None
+    }
 
 
 def shares_store(desired: FilesystemSettings, other: FilesystemRecord) -> bool:
@@ -147,20 +176,16 @@ def find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord])
     return guests
 
 
-def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
-    return {"metadata": {key: item["metadata"].get(key) for key in ("annotations", "creationTimestamp")}}
-
-
-def is_in_filesystem(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
+def is_in_filesystem(volume: PersistentVolume, cluster_id: str, filesystem: str) -> bool:
     """Return whether the PersistentVolume is stored in the file system.
 
     A statically provisioned volume names no cluster, and is counted as this cluster's.
     """
-    csi = (volume.get("spec") or {}).get("csi") or {}
-    cluster, *path = str(csi.get("volumeHandle", "")).split("/")
-    return path[:1] == [filesystem] and (
-        is_in_cluster(volume, cluster_id) or (not cluster and "curve" in csi.get("driver", ""))
-    )
+    # The handle is [CLUSTER]/FILESYSTEM[/DIRECTORY].
+    cluster, *path = volume.handle.split("/")
+    if path[:1] != [filesystem]:
+        return False
+    return is_in_cluster(volume, cluster_id) or (not cluster and "curve" in volume.driver)
 
 
 def _cluster_unusable_reason(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
@@ -175,10 +200,10 @@ def _cluster_unusable_reason(desired: FilesystemSettings, observed: ObservedFile
         return f"cluster {name} has an invalid spec: see its status"
     if observed.cluster.metaserver is None:
         return f"cluster {name} has no metaservers: add `metaserver: {{}}` to its spec"
-    if not observed.cluster_status.get("metaPoolCreated"):
-        conditions = {item["type"]: item for item in observed.cluster_status.get("conditions") or []}
-        condition = conditions.get("MetaPoolReady") or conditions.get("MetaserverReady") or {}
-        return f"cluster {name} has no metaserver pool yet" + (f" ({condition['message']})" if condition else "")
+    if not observed.cluster_status.meta_pool_created:
+        conditions = {item.type: item for item in observed.cluster_status.conditions}
+        condition = conditions.get("MetaPoolReady") or conditions.get("MetaserverReady")
+        return f"cluster {name} has no metaserver pool yet" + (f" ({condition.message})" if condition else "")
     return ""
 
 
@@ -190,7 +215,7 @@ async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed
         listed = (await service.List(pb.ListRequest())).filesystems
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
-    if cluster_id != observed.cluster_status.get("clusterId"):
+    if cluster_id != observed.cluster_status.cluster_id:
         return ReportedState(
             error=f"the MDS has metadata of another cluster: see the status of {desired.spec.cluster_name}"
         )
@@ -203,7 +228,7 @@ async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed
     try:
         reported = await with_findings(cluster.mds, reported)
         if desired.spec.s3 is None:
-            reported = await with_volume(cluster.mds, reported, desired.name, int(observed.status.get("volumeId") or 0))
+            reported = await with_volume(cluster.mds, reported, desired.name, observed.status.volume_id)
             reported = await with_added_volumes(cluster.mds, reported, desired.name)
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")

@@ -5,10 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from functools import cached_property
+from typing import TypeVar
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
-from curve_operator.model.observed import Manifest, ObservedResource, parse_time
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.api.stored_status import read_status
+from curve_operator.model.observed import ObservedResource, parse_time
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.fs.admin.space import SpaceReport
@@ -17,6 +26,8 @@ from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.model.holder import Holder
 from curve_storage.model.pool_names import DEFAULT_POOL
+
+K = TypeVar("K", bound=KubeObject)
 
 DELETED = "deleted"
 """The value that replaces the file system ID on an object store's volume before the file system is deleted.
@@ -125,13 +136,21 @@ class ReportedState:
 
 
 @dataclass(frozen=True)
+class StoreObjects:
+    """The Kubernetes objects and the pods of one object store."""
+
+    objects: OwnedObjects = field(default_factory=OwnedObjects)
+    pods: Sequence[Pod] = ()
+
+
+@dataclass(frozen=True)
 class ObservedFilesystem(ObservedResource):
     """Everything that one reconcile observed about a file system.
 
     Attributes:
         cluster_resource: The cluster that the spec names, or None if it does not exist.
         cluster: That cluster's settings, or None if it does not exist or cannot be parsed.
-        objects: The object store's Kubernetes objects, by (kind, name).
+        objects: The object store's Kubernetes objects, except its pods.
         options: The desired object store options, or None if `options_error` is set.
         persistent_volumes: The PersistentVolumes in this file system. Read only during a deletion.
         nodes: All nodes. Read only if `only_node` is set.
@@ -140,33 +159,39 @@ class ObservedFilesystem(ObservedResource):
         cold_options: The desired options of the bucket in `spec.tiering`, unless `cold_options_error` is set.
     """
 
-    cluster_resource: Manifest | None
+    cluster_resource: CurveCluster | None
     cluster: ClusterSettings | None
     reported: ReportedState
-    objects: Mapping[tuple[str, str], Manifest] = field(default_factory=dict)
-    pods: Sequence[Manifest] = ()
+    objects: OwnedObjects = field(default_factory=OwnedObjects)
+    pods: Sequence[Pod] = ()
     options: Mapping[str, str] | None = field(default_factory=dict, repr=False)
     options_error: str = ""
     persistent_volumes: tuple[str, ...] = ()
     nodes: Sequence[Node] = ()
-    daemons: Sequence[Manifest] = ()
-    added_objects: Mapping[int, Sequence[Manifest]] = field(default_factory=dict)
+    daemons: Sequence[StatefulSet] = ()
+    added_objects: Mapping[int, StoreObjects] = field(default_factory=dict)
     cold_options: Mapping[str, str] = field(default_factory=dict, repr=False)
     cold_options_error: str = ""
 
-    @property
-    def cluster_status(self) -> dict[str, Any]:
-        return dict((self.cluster_resource or {}).get("status") or {})
+    @cached_property
+    def status(self) -> FilesystemStatus:
+        """The status that the previous reconcile has stored."""
+        return read_status(FilesystemStatus, self.resource.status)
+
+    @cached_property
+    def cluster_status(self) -> ClusterStatus:
+        """The status of the cluster, which is empty if the cluster does not exist."""
+        return read_status(ClusterStatus, self.cluster_resource.status if self.cluster_resource else {})
 
     @property
     def is_from_other_cluster(self) -> bool:
         """Whether the file system was created in a different cluster than the one that now has this name."""
-        return not self.reported.error and self.status.get("clusterId", "") not in ("", self.reported.cluster_id)
+        return not self.reported.error and self.status.cluster_id not in ("", self.reported.cluster_id)
 
     @property
     def cluster_id(self) -> str:
         """The ID of the cluster in which the file system was or will be created, or "" if unknown."""
-        return str(self.status.get("clusterId") or self.reported.cluster_id)
+        return self.status.cluster_id or self.reported.cluster_id
 
     @property
     def volume(self) -> StoreVolume | None:
@@ -175,27 +200,28 @@ class ObservedFilesystem(ObservedResource):
         The ID in the status takes precedence over the labels, because a restore can lose labels but never changes IDs.
         """
         volume = self.reported.volume
-        metadata = self.resource["metadata"]
         if volume is None or self.is_from_other_cluster:
             return None
-        known = self.status.get("volumeId")
-        named = (metadata.get("annotations") or {}).get(names.ANNOTATION_STORE_VOLUME) == str(volume.id)
-        return volume if named or (volume.id == known if known else volume.store_of == metadata["name"]) else None
+        if self.resource.metadata.annotations.get(names.ANNOTATION_STORE_VOLUME) == str(volume.id):
+            return volume
+        if self.status.volume_id:
+            return volume if volume.id == self.status.volume_id else None
+        return volume if volume.store_of == self.resource.name else None
 
     @property
     def store_description(self) -> str:
         """The volume of the object store, as text for messages."""
-        return f"volume {names.store_volume(self.resource['metadata']['name'])}"
+        return f"volume {names.store_volume(self.resource.name)}"
 
     @property
-    def live_pods(self) -> list[Manifest]:
+    def live_pods(self) -> list[Pod]:
         """The pods that have not terminated. A Deployment's pods remain listed after a node shutdown."""
-        return [pod for pod in self.pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
+        return [pod for pod in self.pods if not pod.has_ended]
 
     @property
     def only_node(self) -> str:
         """The node on which all scheduled object server pods run, or "" if there is not exactly one."""
-        nodes = {str(node) for pod in self.live_pods if (node := (pod.get("spec") or {}).get("nodeName"))}
+        nodes = {pod.spec.node_name for pod in self.live_pods if pod.spec.node_name}
         return nodes.pop() if len(nodes) == 1 else ""
 
     @property
@@ -209,20 +235,21 @@ class ObservedFilesystem(ObservedResource):
             return False
         stray = self.reported.stray
         volume = self.volume or (stray if stray and not stray.trashed else None)
-        return volume is not None and (volume.content or self.status.get("id") or DELETED) != DELETED
+        return volume is not None and (volume.content or self.status.id or DELETED) != DELETED
 
     def running_pods(self, now: datetime) -> list[str]:
         """Return the names of the pods whose grace period has not expired. A failed node never removes its pods."""
-        ends = {pod["metadata"]["name"]: pod["metadata"].get("deletionTimestamp") for pod in self.pods}
-        return [name for name, end in ends.items() if not end or parse_time(end) >= now]
+        return [
+            pod.name for pod in self.pods if not pod.is_deleting or parse_time(pod.metadata.deletion_timestamp) >= now
+        ]
 
     def has_data(self, store: str) -> bool:
         """Return whether the file system has been created, so that its store must not be replaced by an empty one."""
         record = self.own_record(store)
-        return bool(self.status.get("id")) or (record is not None and record.state == "ready")
+        return bool(self.status.id) or (record is not None and record.state == "ready")
 
-    def get(self, kind: str, name: str) -> Manifest | None:
-        return self.objects.get((kind, name))
+    def get(self, kind: type[K], name: str) -> K | None:
+        return self.objects.get(kind, name)
 
     def own_record(self, store: str) -> FilesystemRecord | None:
         """Return the MDS's description of this resource's file system, or None if it has none.

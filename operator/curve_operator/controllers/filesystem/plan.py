@@ -39,9 +39,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         deletion.plan_blocked(desired, found, plan)
     rejection = _rejection(desired, observed)
     plan.conditions.append(rejection or ConditionUpdate("Accepted", True, "Valid"))
-    cluster_deleting = bool(
-        observed.cluster_resource and observed.cluster_resource["metadata"].get("deletionTimestamp")
-    )
+    cluster_deleting = observed.cluster_resource is not None and observed.cluster_resource.is_deleting
     if rejection is not None:
         own = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
         if own and not desired.paused and (started or not cluster_deleting):
@@ -121,8 +119,7 @@ def _meta_copysets(observed: ObservedFilesystem) -> int:
 
     A partition stays in its copyset, so one that is added before the pool has grown would always share a leader.
     """
-    pools = ((observed.cluster_resource or {}).get("status") or {}).get("pools") or ()
-    counts: list[int] = [pool.get("copysets", 0) for pool in pools if pool.get("name") == names.META_POOL]
+    counts = [pool.copysets for pool in observed.cluster_status.pools if pool.name == names.META_POOL]
     return max([_DEFAULT_COPYSETS, *counts])
 
 
@@ -156,7 +153,7 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
     recreate_hint = "delete and recreate this resource to get an empty file system"
     if observed.is_from_other_cluster:
         text = (
-            f"the file system was created in cluster {observed.status['clusterId']}, but the current cluster is "
+            f"the file system was created in cluster {observed.status.cluster_id}, but the current cluster is "
             f"{observed.reported.cluster_id}: {recreate_hint}"
         )
         return ConditionUpdate("Accepted", False, "Lost", text)
@@ -178,14 +175,14 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
         if observed.volume is None:
             text += f". Before it is adopted, {recovery_advice(desired, observed)}"
         return ConditionUpdate("Accepted", False, "Lost", text)
-    if record is None and (filesystem_id := observed.status.get("id")) in observed.reported.found_filesystems:
+    if record is None and (filesystem_id := observed.status.id) in observed.reported.found_filesystems:
         return ConditionUpdate(
             "Accepted",
             False,
             "Lost",
             f"a restore has found this file system; adopt it: {adoption.adopt_command(desired, str(filesystem_id))}",
         )
-    if (record is None and observed.status.get("id")) or (record is not None and record.state == "deleting"):
+    if (record is None and observed.status.id) or (record is not None and record.state == "deleting"):
         return ConditionUpdate("Accepted", False, "Lost", f"the file system was deleted in the MDS: {recreate_hint}")
     return None
 

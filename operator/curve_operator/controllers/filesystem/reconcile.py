@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
 
-from curve_operator import names
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveFilesystem
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.filesystem.apply import apply_plan
@@ -16,7 +16,6 @@ from curve_operator.controllers.filesystem.observe import observe
 from curve_operator.controllers.filesystem.plan import make_plan
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.controllers.filesystem.status import build_status
-from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import REQUEUE_CHANGED, REQUEUE_IDLE, REQUEUE_WAITING, ReconcileResult
 from curve_operator.status.publisher import StatusPublisher, rejected_status
 from curve_storage.errors import InvalidArgument
@@ -35,7 +34,7 @@ class FilesystemReconciler:
 
     @property
     def _publisher(self) -> StatusPublisher:
-        return StatusPublisher(self.kube, names.FILESYSTEM_KIND, self.identity, self.is_leader, self.wall)
+        return StatusPublisher(self.kube, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
         for connection in self._connections.values():
@@ -47,7 +46,7 @@ class FilesystemReconciler:
 
         An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
         """
-        resource = await self.kube.get(names.API, names.FILESYSTEM_KIND, name, namespace)
+        resource = await self.kube.get(CurveFilesystem, name, namespace)
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
@@ -59,7 +58,7 @@ class FilesystemReconciler:
             )
         )
 
-    async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
+    async def _reconcile(self, resource: CurveFilesystem, now: datetime) -> float:
         try:
             desired = parse_filesystem(resource)
         except InvalidArgument as error:

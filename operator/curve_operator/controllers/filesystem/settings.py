@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from curve_kube.objects.core import Secret
+from curve_kube.objects.custom import CurveFilesystem
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
-from curve_operator.api.filesystem import S3, FilesystemSpec
+from curve_operator.api.filesystem import S3, FilesystemSpec, FilesystemStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.cluster.parse_spec import report_pruned_fields, validated
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
@@ -89,7 +91,7 @@ class FilesystemSettings:
         quota = self.spec.quota
         return (parse_size(quota.size or 0), quota.files + 1 if quota.files else 0) if quota else (0, 0)
 
-    def options(self, secret: Mapping[str, Any] | None, s3: S3 | None = None) -> dict[str, str]:
+    def options(self, secret: Secret | None, s3: S3 | None = None) -> dict[str, str]:
         """Return the object store options, with the credentials from the Secret that `s3.secretRef` names.
 
         `s3` defaults to `spec.s3`.
@@ -124,23 +126,23 @@ def bucket_location(s3: S3) -> str:
     return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
 
 
-def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:
+def parse_filesystem(resource: CurveFilesystem) -> FilesystemSettings:
     """Parse the resource.
 
     Raises:
         InvalidArgument: The spec does not match the schema.
     """
-    metadata = resource["metadata"]
-    annotations = metadata.get("annotations") or {}
-    spec = validated(FilesystemSpec, resource.get("spec") or {}, names.FILESYSTEM_KIND, metadata)
+    annotations = resource.metadata.annotations
+    spec = validated(FilesystemSpec, resource)
+    status = read_status(FilesystemStatus, resource.status)
     reader = SpecReader(ClusterSpec(), "")
-    report_pruned_fields(reader, FilesystemSpec, resource)
+    report_pruned_fields(reader, FilesystemSpec, resource, is_deployed=bool(status.cluster_id))
     return FilesystemSettings(
-        name=metadata["name"],
-        namespace=metadata["namespace"],
+        name=resource.name,
+        namespace=resource.namespace,
         spec=spec,
         config=reader.config("objectServer", spec.object_server.config),
-        confirmed=annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
+        confirmed=annotations.get(names.ANNOTATION_CONFIRM) == resource.name,
         paused=names.is_paused(annotations),
         problems=tuple(reader.problems),
         notes=tuple(reader.notes),

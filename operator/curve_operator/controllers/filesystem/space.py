@@ -49,10 +49,8 @@ def _worker_condition(
 ) -> ConditionUpdate:
     if report.worker_active:
         return ConditionUpdate("WorkerActive", True, "Reporting")
-    before = next((each for each in observed.status.get("conditions") or () if each["type"] == "WorkerActive"), None)
-    if before is None or (
-        before["status"] == "Unknown" and now - parse_time(before["lastTransitionTime"]) < WORKER_GRACE
-    ):
+    before = next((each for each in observed.status.conditions if each.type == "WorkerActive"), None)
+    if before is None or (before.status == "Unknown" and now - parse_time(before.last_transition_time) < WORKER_GRACE):
         return ConditionUpdate("WorkerActive", None, "Starting", "the worker has not reported yet")
     text = (
         "no worker is active, so the space of deleted and overwritten data is not freed. Check that it runs and "

@@ -28,8 +28,8 @@ def build_status(
 
     `errors` are the messages of the actions that failed in this reconcile.
     """
-    before = FilesystemStatus.model_validate(observed.status)
-    generation = int(observed.resource["metadata"].get("generation") or 0)
+    before = observed.status
+    generation = observed.resource.metadata.generation
     reported = observed.reported
     record = observed.own_record(desired.store)
     created = record if record is not None and record.state == "ready" else None
@@ -68,7 +68,7 @@ def build_status(
             "in_use": ""
             if observed.cluster_resource is None
             else "; ".join(find_users(desired, observed)) or (before.in_use if unknown else ""),
-            "conditions": merge_conditions(updates, observed.status.get("conditions") or [], generation, now),
+            "conditions": merge_conditions(updates, before.conditions, generation, now),
             **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
             **({"stores": _store_statuses(created)} if created else {}),
             **({"metadata_partitions": created.partitions} if created else {}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from curve_kube.objects.workloads import Deployment
 from curve_operator import names
 from curve_operator.controllers.filesystem import adoption
 from curve_operator.controllers.filesystem.actions import CreateVolume, ExtendVolume, FilesystemPlan, LabelVolume
@@ -29,7 +30,7 @@ def plan_volume(
         )
         return _store_not_ready("NoVolumes", text)
     if reported.error:
-        running = observed.get("Deployment", names.store_name(desired.name)) and observed.status.get("volumeId")
+        running = observed.get(Deployment, names.store_name(desired.name)) and observed.status.volume_id
         return (
             None
             if running
@@ -104,7 +105,7 @@ def _plan_missing(
         return _store_not_ready(
             "Restored", f"{text}. If the file system had a volume, adopt that first: curve metadata adopt ID {path}"
         )
-    if not observed.cluster_status.get("poolCreated"):
+    if not observed.cluster_status.pool_created:
         return _store_not_ready(
             "Starting", f"volume {path} cannot be created until the chunkserver pool exists: see the cluster's status"
         )

@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from random import Random
-from typing import Any
 
+from curve_kube.objects.snapshots import VolumeSnapshotContent
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS
 from curve_operator.controllers.snapshot_schedule.plan import SnapshotClass
@@ -103,12 +103,12 @@ class Selection:
         self._rng = rng
         self._candidates = 0
 
-    def add(self, item: Mapping[str, Any]) -> None:
+    def add(self, item: VolumeSnapshotContent) -> None:
         """Keep a VolumeSnapshotContent for examination if it may be abandoned or its annotations are out of date.
 
         Beyond MAX_EXAMINED such contents, a random sample is kept.
         """
-        if handle := item["spec"]["source"].get("snapshotHandle"):
+        if handle := item.spec.source.snapshot_handle:
             self.imported.add(handle)
         if (content := parse_content(item)) is None:
             return
@@ -136,37 +136,30 @@ class SweepPlan:
     expired: list[Content] = field(default_factory=list)
 
 
-def parse_content(item: Mapping[str, Any]) -> Content | None:
+def parse_content(item: VolumeSnapshotContent) -> Content | None:
     """Summarize a VolumeSnapshotContent, or return None if it is being deleted, is exempt, or is not a schedule's."""
-    metadata = item["metadata"]
-    spec = item["spec"]
-    status = item.get("status") or {}
-    reference = spec["volumeSnapshotRef"]
-    annotations = metadata.get("annotations") or {}
-    match = _SCHEDULED_NAME.fullmatch(reference.get("name", ""))
+    snapshot = item.spec.volume_snapshot_ref
+    annotations = item.metadata.annotations
+    match = _SCHEDULED_NAME.fullmatch(snapshot.name)
     # One that an administrator or Velero has created for an existing snapshot has no volume handle.
-    if (
-        not match
-        or not spec["source"].get("volumeHandle")
-        or not reference.get("uid")
-        or "deletionTimestamp" in metadata
-        or ANNOTATION_NEVER_EXPIRE in annotations
-    ):
+    if not match or not item.spec.source.volume_handle or not snapshot.uid:
+        return None
+    if item.is_deleting or ANNOTATION_NEVER_EXPIRE in annotations:
         return None
     return Content(
-        name=metadata["name"],
-        namespace=reference["namespace"],
-        snapshot=reference["name"],
-        uid=reference["uid"],
-        series=f"{reference['namespace']}/{match[1]}",
-        class_name=spec.get("volumeSnapshotClassName", ""),
-        handle=spec["source"]["volumeHandle"],
-        snapshot_handle=status.get("snapshotHandle", ""),
+        name=item.name,
+        namespace=snapshot.namespace,
+        snapshot=snapshot.name,
+        uid=snapshot.uid,
+        series=f"{snapshot.namespace}/{match[1]}",
+        class_name=item.spec.volume_snapshot_class_name,
+        handle=item.spec.source.volume_handle,
+        snapshot_handle=item.status.snapshot_handle,
         keep=annotations.get(ANNOTATION_KEEP, ""),
         abandoned=annotations.get(ANNOTATION_ABANDONED, ""),
-        expired=(metadata.get("labels") or {}).get(LABEL_EXPIRED, ""),
-        created=metadata["creationTimestamp"],
-        ready=bool(status.get("readyToUse")),
+        expired=item.metadata.labels.get(LABEL_EXPIRED, ""),
+        created=item.metadata.creation_timestamp,
+        ready=item.status.ready_to_use,
     )
 
 

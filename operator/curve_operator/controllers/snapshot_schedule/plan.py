@@ -9,8 +9,11 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
+from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector, ScheduleSpec, ScheduleStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.snapshot_schedule import retention
 from curve_operator.controllers.snapshot_schedule.retention import Ages, ScheduledSnapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
@@ -75,7 +78,7 @@ class SchedulePlan:
     """
 
     status: ScheduleStatus
-    create: list[dict[str, Any]] = field(default_factory=list)
+    create: list[Manifest] = field(default_factory=list)
     delete: list[str] = field(default_factory=list)
     mark: dict[str, str | None] = field(default_factory=dict)
 
@@ -90,14 +93,13 @@ def selector_query(selector: LabelSelector | None) -> str:
     return ",".join(terms)
 
 
-def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime) -> SchedulePlan:
+def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: datetime) -> SchedulePlan:
     """Decide which VolumeSnapshots a schedule must create now and which have expired, and compute its status.
 
     Of several missed runs, only the last is made up for. Raises InvalidArgument for a bad schedule or time zone.
     """
-    metadata = resource["metadata"]
-    spec = ScheduleSpec.model_validate(resource["spec"])
-    status = ScheduleStatus.model_validate(resource.get("status") or {})
+    spec = ScheduleSpec.model_validate(resource.spec)
+    status = read_status(ScheduleStatus, resource.status)
     due, following = runs_around(spec.schedule, spec.time_zone, now)
     changes: dict[str, Any] = {"claims": len(observed.claims), "snapshots": sum(s.ready for s in observed.snapshots)}
     if spec.suspend:
@@ -114,14 +116,14 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
     run = status.last_schedule_time
-    create = list[dict[str, Any]]()
-    previous = run or metadata["creationTimestamp"]
-    request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW)
+    create: list[Manifest] = []
+    previous = run or resource.metadata.creation_timestamp
+    request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
     if timestamp(due) > previous or ages.is_future(previous):
-        run, create = _start_run(metadata, observed, busy, due)
+        run, create = _start_run(resource, observed, busy, due)
     # A requested run must cover every PVC, so it waits for the uploads of the previous one.
     elif request and request != status.started_request and not busy:
-        run, create = _start_run(metadata, observed, busy, now, f"{request}/{run}")
+        run, create = _start_run(resource, observed, busy, now, f"{request}/{run}")
         changes.update(started_request=request)
     elif observed.claims and sum(each.ready and each.run == run for each in newest) == len(observed.claims):
         changes.update(last_successful_time=run, completed_request=status.started_request)
@@ -149,14 +151,14 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
 
 
 def _start_run(
-    schedule: Mapping[str, Any], observed: Observed, busy: Collection[str], time: datetime, request: str = ""
-) -> tuple[str, list[dict[str, Any]]]:
+    schedule: CurveSnapshotSchedule, observed: Observed, busy: Collection[str], time: datetime, request: str = ""
+) -> tuple[str, list[Manifest]]:
     """Return the time of a run and the VolumeSnapshots that it still lacks. `request` identifies a requested run."""
     key = request or timestamp(time)
     # A VolumeSnapshot that was made in advance under the name of a run must not pass for its result.
     earliest = "" if request else timestamp(time - retention.CLOCK_TOLERANCE)
     # The hash also tells the schedule a-b with the PVC c from the schedule a with the PVC b-c.
-    digests = {claim: _digest(schedule["name"], claim.volume, key) for claim in observed.claims}
+    digests = {claim: _digest(schedule.name, claim.volume, key) for claim in observed.claims}
     by_digest = {each.name.rpartition("-")[2]: each for each in observed.snapshots if each.created >= earliest}
     existing = {claim: by_digest[digest] for claim, digest in digests.items() if digest in by_digest}
     run = min((each.run for each in existing.values() if request), default=timestamp(time))
@@ -166,7 +168,7 @@ def _start_run(
     sets = {}
     for number, members in enumerate(_form_sets(claim for claim in (*existing, *missing) if claim.block)):
         if len(members) > 1:
-            sets.update(dict.fromkeys(members, f"{_digest(schedule['name'], str(number), key)}/{len(members)}"))
+            sets.update(dict.fromkeys(members, f"{_digest(schedule.name, str(number), key)}/{len(members)}"))
     return run, [
         _manifest(schedule, claim, f"{time:%Y%m%d-%H%M}-{digests[claim]}", run, sets.get(claim, ""))
         for claim in missing
@@ -193,16 +195,16 @@ def _digest(*parts: str) -> str:
     return hashlib.sha256("/".join(parts).encode()).hexdigest()[:10]
 
 
-def _manifest(schedule: Mapping[str, Any], claim: Claim, suffix: str, run: str, set_key: str) -> dict[str, Any]:
+def _manifest(schedule: CurveSnapshotSchedule, claim: Claim, suffix: str, run: str, set_key: str) -> Manifest:
     """Build a VolumeSnapshot. It has no owner, because deleting a schedule must not delete its backups."""
     annotations = {retention.ANNOTATION_RUN: run, retention.ANNOTATION_VOLUME: claim.volume}
     return {
         "apiVersion": names.SNAPSHOT_API,
         "kind": "VolumeSnapshot",
         "metadata": {
-            "name": f"{schedule['name']}-{claim.name[:160].rstrip('.')}-{suffix}",
-            "namespace": schedule["namespace"],
-            "labels": {LABEL_SCHEDULE: schedule["name"]},
+            "name": f"{schedule.name}-{claim.name[:160].rstrip('.')}-{suffix}",
+            "namespace": schedule.namespace,
+            "labels": {LABEL_SCHEDULE: schedule.name},
             "annotations": {**annotations, SET_ANNOTATION: set_key} if set_key else annotations,
         },
         "spec": {

@@ -15,15 +15,19 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
-from curve_kube.objects.meta import Manifest
+from curve_kube.client import KubeClient
+from curve_kube.objects.custom import CurveSnapshotSchedule
+from curve_kube.objects.meta import Manifest, ObjectMeta
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention
-from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status.publisher import merge_conditions
@@ -48,6 +52,23 @@ _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+")
 _MAX_SELECTOR_BYTES = 8192
 _BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
 """The sidecar deletes a content only if it has this annotation, which is missing if finalizers were removed by hand."""
+
+
+@dataclass(frozen=True)
+class ListedSchedule:
+    """A schedule without the parts whose size a tenant controls. `is_oversized` means that its selector was dropped."""
+
+    resource: CurveSnapshotSchedule
+    is_oversized: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BoundVolume:
+    """A PersistentVolume that has a PVC, with its CSI driver and the ID that the driver has given to it."""
+
+    name: str
+    driver: str
+    handle: str
 
 
 async def serve(kube: KubeClient, clock: Clock) -> None:
@@ -79,21 +100,20 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
 
     This also deletes the data of backups that a schedule has expired. Raises the first error.
     """
-    labels: dict[str, str] = {}
-
-    def note_label(item: Manifest) -> None:
-        metadata = item["metadata"]
-        labels[metadata["uid"]] = sys.intern((metadata.get("labels") or {}).get(plan.LABEL_SCHEDULE, ""))
-
     try:
-        await _visit_all(kube, "VolumeSnapshot", note_label)
+        labels = {
+            item.uid: sys.intern(item.metadata.labels.get(plan.LABEL_SCHEDULE, ""))
+            async for item in kube.list(VolumeSnapshot)
+        }
     except NotFound:
         return
     specs = await _list_specs(kube)
-    bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
+    bound = {each.handle for each in (await _list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
     selection = abandoned.Selection(observed, random.Random())
-    await _visit_all(kube, "VolumeSnapshotContent", selection.add)
+    # The list is strict, because a content that cannot be decoded may import a backup, which must then be kept.
+    async for content in kube.list(VolumeSnapshotContent, strict=True):
+        selection.add(content)
     # A schedule may have recorded a higher keepDeletedDays during that long list, which must not be overwritten.
     specs = await _list_specs(kube)
     selection.observed = replace(observed, keep_days={key: spec.keep_deleted_days for key, spec in specs.items()})
@@ -118,61 +138,48 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
 
 async def _list_specs(kube: KubeClient) -> dict[tuple[str, str], ScheduleSpec]:
     """Return the spec of each schedule by namespace and name."""
-    return {
-        (each["metadata"]["namespace"], each["metadata"]["name"]): ScheduleSpec.model_validate(each["spec"])
-        for each in await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
-    }
+    resources = (each.resource for each in await _list_schedules(kube))
+    return {(each.namespace, each.name): ScheduleSpec.model_validate(each.spec) for each in resources}
 
 
-def _summarize_schedule(item: Manifest) -> Manifest:
-    """Drop the parts of a schedule whose size a tenant controls. `oversized` means that its selector was among them."""
-    metadata = item["metadata"]
-    spec = item["spec"]
-    request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW, "")[: retention.MAX_VALUE_LENGTH]
-    kept = {key: metadata[key] for key in ("name", "namespace", "generation", "creationTimestamp") if key in metadata}
-    is_oversized = len(json.dumps(spec.get("selector"))) > _MAX_SELECTOR_BYTES
-    return {
-        "metadata": {**kept, "annotations": {names.ANNOTATION_RUN_NOW: request}},
-        "spec": {**spec, "selector": None} if is_oversized else spec,
-        "status": item.get("status"),
-        "oversized": is_oversized,
-    }
-
-
-async def _visit_all(
-    kube: KubeClient, kind: str, visit: Callable[[Manifest], None], namespace: str = "", selector: str = ""
-) -> None:
-    """Call `visit` for each PVC or each object of a kind of the snapshot API, without keeping the objects."""
-    nothing: Manifest = {}
-
-    def keep(item: Manifest) -> Manifest:
-        visit(item)
-        return nothing
-
-    await kube.list(
-        "v1" if kind == "PersistentVolumeClaim" else names.SNAPSHOT_API, kind, namespace, selector, keep=keep
+def _summarize_schedule(item: CurveSnapshotSchedule) -> ListedSchedule:
+    """Drop the parts of a schedule whose size a tenant controls."""
+    request = item.metadata.annotations.get(names.ANNOTATION_RUN_NOW, "")[: retention.MAX_VALUE_LENGTH]
+    metadata = ObjectMeta(
+        name=item.name,
+        namespace=item.namespace,
+        generation=item.metadata.generation,
+        creation_timestamp=item.metadata.creation_timestamp,
+        annotations={names.ANNOTATION_RUN_NOW: request},
     )
+    is_oversized = len(json.dumps(item.spec.get("selector"))) > _MAX_SELECTOR_BYTES
+    spec = {**item.spec, "selector": None} if is_oversized else item.spec
+    return ListedSchedule(CurveSnapshotSchedule(metadata=metadata, spec=spec, status=item.status), is_oversized)
+
+
+async def _list_schedules(kube: KubeClient) -> list[ListedSchedule]:
+    """Return the schedules of all namespaces."""
+    return [_summarize_schedule(item) async for item in kube.list(CurveSnapshotSchedule, missing_ok=True)]
 
 
 async def _patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, str | None]) -> None:
     with suppress(NotFound):
-        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"metadata": metadata})
+        await kube.patch(VolumeSnapshotContent, name, "", {"metadata": metadata})
 
 
 async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
     """Delete the VolumeSnapshot. If that is gone and has left its content, delete the content and its data."""
     # A long sweep may have listed it many minutes ago. It may have been exempted or have completed since.
-    item = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
+    item = await kube.get(VolumeSnapshotContent, content.name)
     if item is None or (current := abandoned.parse_content(item)) is None or current.ready != content.ready:
         return
     if has_snapshot:
-        await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", content.snapshot, content.namespace)
+        await kube.delete(VolumeSnapshot, content.snapshot, content.namespace)
         EXPIRED_SNAPSHOTS.inc()
     else:
-        metadata = {"annotations": {_BEING_DELETED: "yes"}, "resourceVersion": item["metadata"]["resourceVersion"]}
-        change = {"metadata": metadata, "spec": {"deletionPolicy": "Delete"}}
-        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name, "", change)
-        await kube.delete(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
+        change = {"metadata": {"annotations": {_BEING_DELETED: "yes"}}, "spec": {"deletionPolicy": "Delete"}}
+        await kube.patch(VolumeSnapshotContent, content.name, "", change, version=item.metadata.resource_version)
+        await kube.delete(VolumeSnapshotContent, content.name)
     log.info("deleted an expired snapshot", snapshot=f"{content.namespace}/{content.snapshot}", content=content.name)
 
 
@@ -182,61 +189,57 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     Each namespace has a time limit, so one with very many schedules does not delay the others. The order is random, so
     that the same schedules are not skipped every time.
     """
-    schedules = await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
+    schedules = await _list_schedules(kube)
     volumes = await _list_bound_volumes(kube) if schedules else {}
     failing = 0
     spent: dict[str, float] = defaultdict(float)
-    for resource in random.sample(schedules, len(schedules)):
-        namespace = resource["metadata"]["namespace"]
+    for schedule in random.sample(schedules, len(schedules)):
+        resource = schedule.resource
+        namespace = resource.namespace
         started = time.monotonic()
         if spent[namespace] > SECONDS_PER_NAMESPACE:
-            failing += (resource.get("status") or {}).get("phase") == "Failing"
+            failing += resource.status.get("phase") == "Failing"
             continue
         try:
-            status = await _reconcile(kube, resource, volumes, now)
+            status = await _reconcile(kube, schedule, volumes, now)
             await _publish(kube, resource, status, now)
             failing += status.phase == "Failing"
         # A resource in any namespace must not be able to stop the operator.
         except Exception as error:
             failing += 1
-            name = f"{namespace}/{resource['metadata']['name']}"
+            name = f"{namespace}/{resource.name}"
             log.error("failed to reconcile a snapshot schedule; retrying", schedule=name, exc_info=error)
         spent[namespace] += time.monotonic() - started
         note_progress()
     FAILING_SCHEDULES.set(failing)
 
 
-async def _list_bound_volumes(kube: KubeClient) -> dict[str, Manifest]:
-    """Return the `driver` and `handle` of each PersistentVolume that has a PVC, by the volume's name."""
-
-    def summarize(item: Manifest) -> Manifest:
-        source = item["spec"].get("csi", {})
-        is_bound = item["status"].get("phase") == "Bound"
-        return {
-            "name": item["metadata"]["name"],
-            "driver": source.get("driver", ""),
-            "handle": source.get("volumeHandle", ""),
-            "bound": is_bound,
-        }
-
-    return {each["name"]: each for each in await kube.list("v1", "PersistentVolume", keep=summarize) if each["bound"]}
+async def _list_bound_volumes(kube: KubeClient) -> dict[str, BoundVolume]:
+    """Return the PersistentVolumes that have a PVC, by name."""
+    # The list is strict, because the snapshots of a volume that is missing from the result expire.
+    return {
+        item.name: BoundVolume(item.name, item.driver, item.handle)
+        async for item in kube.list(PersistentVolume, strict=True)
+        if item.status.phase == "Bound"
+    }
 
 
 async def _reconcile(
-    kube: KubeClient, resource: Manifest, volumes: dict[str, Manifest], now: datetime
+    kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime
 ) -> ScheduleStatus:
-    namespace = resource["metadata"]["namespace"]
-    before = ScheduleStatus.model_validate(resource.get("status") or {})
+    resource = schedule.resource
+    namespace = resource.namespace
+    before = read_status(ScheduleStatus, resource.status)
     try:
-        if resource.get("oversized"):
+        if schedule.is_oversized:
             raise InvalidArgument(
                 "the label selector is too large",
                 where="spec.selector",
                 todo=f"Shorten it to {_MAX_SELECTOR_BYTES} bytes",
             )
-        spec = ScheduleSpec.model_validate(resource["spec"])
+        spec = ScheduleSpec.model_validate(resource.spec)
         classes, missing = await _get_classes(kube, spec.volume_snapshot_class_name)
-        observed = await _observe(kube, resource["metadata"], spec, classes, volumes)
+        observed = await _observe(kube, resource, spec, classes, volumes)
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
@@ -251,14 +254,14 @@ async def _reconcile(
     ]
     # A namespace may be deleted right after a run or an edit, before a sweep has recorded how long its backups stay.
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
-    is_edited = resource["metadata"].get("generation") != before.observed_generation
+    is_edited = resource.metadata.generation != before.observed_generation
     if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):
         newest = {each.volume: each.content for each in sorted(observed.snapshots) if each.ready}
         record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
         changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]
     later_failure = await _attempt_all(changes)
     # An edit counts as observed only when it has been recorded, so the next round tries again.
-    generation = before.observed_generation if later_failure else resource["metadata"].get("generation", 0)
+    generation = before.observed_generation if later_failure else resource.metadata.generation
     status = planned.status.model_copy(update={"observed_generation": generation})
     if failure := failure or later_failure:
         return status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
@@ -272,64 +275,64 @@ async def _reconcile(
 
 
 async def _observe(
-    kube: KubeClient, metadata: Manifest, spec: ScheduleSpec, classes: dict[str, Manifest], volumes: dict[str, Manifest]
+    kube: KubeClient,
+    schedule: CurveSnapshotSchedule,
+    spec: ScheduleSpec,
+    classes: Mapping[str, VolumeSnapshotClass],
+    volumes: Mapping[str, BoundVolume],
 ) -> plan.Observed:
     """Read and summarize the PVCs and VolumeSnapshots of a schedule."""
     # The schedule's own class takes precedence over a companion of the same driver.
-    by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
-    claims: list[plan.Claim] = []
-    snapshots: list[retention.ScheduledSnapshot] = []
-
-    def add_claim(item: Manifest) -> None:
-        own = item["metadata"]
-        volume = volumes.get(item["spec"].get("volumeName"))
-        is_bound = item["status"].get("phase") == "Bound" and not own.get("deletionTimestamp")
-        if is_bound and volume and (class_name := by_driver.get(volume["driver"])):
-            application = (own.get("labels") or {}).get(names.LABEL_INSTANCE, "")
-            claims.append(plan.Claim(own["name"], volume["name"], class_name, _is_block(volume), application))
-
-    def add_snapshot(item: Manifest) -> None:
+    by_driver = {each.driver: class_name for class_name, each in reversed(list(classes.items()))}
+    # The lists are strict, so an object that cannot be decoded fails the schedules of its namespace, and no others.
+    claims = []
+    selector = plan.selector_query(spec.selector)
+    async for claim in kube.list(PersistentVolumeClaim, schedule.namespace, labels=selector, strict=True):
+        volume = volumes.get(claim.spec.volume_name)
+        is_bound = claim.status.phase == "Bound" and not claim.is_deleting
+        if is_bound and volume and (class_name := by_driver.get(volume.driver)):
+            application = claim.metadata.labels.get(names.LABEL_INSTANCE, "")
+            claims.append(plan.Claim(claim.name, volume.name, class_name, _is_block(volume), application))
+    snapshots = []
+    selector = f"{plan.LABEL_SCHEDULE}={schedule.name}"
+    async for item in kube.list(VolumeSnapshot, schedule.namespace, labels=selector, strict=True):
         if snapshot := retention.parse_snapshot(item):
             snapshots.append(snapshot)
-
-    namespace = metadata["namespace"]
-    await _visit_all(kube, "PersistentVolumeClaim", add_claim, namespace, plan.selector_query(spec.selector))
-    await _visit_all(kube, "VolumeSnapshot", add_snapshot, namespace, f"{plan.LABEL_SCHEDULE}={metadata['name']}")
     return plan.Observed({each: _parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes)
 
 
-async def _get_classes(kube: KubeClient, name: str) -> tuple[dict[str, Manifest], str]:
+async def _get_classes(kube: KubeClient, name: str) -> tuple[dict[str, VolumeSnapshotClass], str]:
     """Return a class and its companion by name, and the name of the companion if it is missing. Raises NotFound."""
-    snapshot_class = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", name)
+    snapshot_class = await kube.get(VolumeSnapshotClass, name)
     if snapshot_class is None:
         raise NotFound(
             f"the VolumeSnapshotClass {name} does not exist",
             where="spec.volumeSnapshotClassName",
             todo="Choose one from `kubectl get volumesnapshotclasses`",
         )
-    other = (snapshot_class["metadata"].get("annotations") or {}).get(names.ANNOTATION_COMPANION, "")
-    if other and (companion := await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", other)):
+    other = snapshot_class.metadata.annotations.get(names.ANNOTATION_COMPANION, "")
+    if other and (companion := await kube.get(VolumeSnapshotClass, other)):
         return {name: snapshot_class, other: companion}, ""
     return {name: snapshot_class}, other
 
 
-def _is_block(volume: Manifest) -> bool:
+def _is_block(volume: BoundVolume) -> bool:
     """Return whether a PersistentVolume is one of Curve's block volumes. The name of their driver can be changed."""
-    return bool(_BLOCK_HANDLE.fullmatch(volume["handle"]))
+    return bool(_BLOCK_HANDLE.fullmatch(volume.handle))
 
 
-def _parse_class(snapshot_class: Manifest) -> plan.SnapshotClass:
+def _parse_class(snapshot_class: VolumeSnapshotClass) -> plan.SnapshotClass:
     """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number."""
-    annotations = snapshot_class["metadata"].get("annotations") or {}
+    annotations = snapshot_class.metadata.annotations
     delete_expired = annotations.get(ANNOTATION_DELETE_EXPIRED) == "true"
     days = annotations.get(ANNOTATION_MINIMUM_DAYS, str(DEFAULT_MINIMUM_DAYS if delete_expired else 0))
     if not re.fullmatch("[0-9]{1,5}", days):
         raise InvalidArgument(
             f"the annotation {ANNOTATION_MINIMUM_DAYS} is {days!r}",
-            where=f"VolumeSnapshotClass {snapshot_class['metadata']['name']}",
+            where=f"VolumeSnapshotClass {snapshot_class.name}",
             todo="Set it to a whole number of days",
         )
-    is_local = (snapshot_class.get("parameters") or {}).get("type") != "backup"
+    is_local = snapshot_class.parameters.get("type") != "backup"
     return plan.SnapshotClass(int(days), is_local, delete_expired)
 
 
@@ -347,21 +350,21 @@ async def _attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curv
 
 async def _create(kube: KubeClient, manifest: Manifest) -> None:
     """Create a VolumeSnapshot. AlreadyExists is a failure, because somebody else may have taken the name."""
-    await kube.create(manifest)
+    await kube.create(VolumeSnapshot, manifest)
     SCHEDULED_SNAPSHOTS.inc()
 
 
 async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None) -> None:
     change = {"metadata": {"annotations": {retention.ANNOTATION_VOLUME_DELETED: deleted}}}
     with suppress(NotFound):
-        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace, change)
+        await kube.patch(VolumeSnapshot, name, namespace, change)
 
 
 async def _expire(
     kube: KubeClient, namespace: str, snapshot: retention.ScheduledSnapshot, observed: plan.Observed
 ) -> None:
     """Delete a VolumeSnapshot, and let `sweep` delete its retained data if its class allows that."""
-    await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", snapshot.name, namespace)
+    await kube.delete(VolumeSnapshot, snapshot.name, namespace)
     EXPIRED_SNAPSHOTS.inc()
     log.info("deleted an expired VolumeSnapshot", snapshot=f"{namespace}/{snapshot.name}")
     # The label comes last, so it never has to be taken back. After a crash here, the backup expires as abandoned.
@@ -370,17 +373,14 @@ async def _expire(
         await _patch_content(kube, snapshot.content, labels={abandoned.LABEL_EXPIRED: state})
 
 
-async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
+async def _publish(kube: KubeClient, resource: CurveSnapshotSchedule, status: ScheduleStatus, now: datetime) -> None:
     """Add the Ready condition to the status, and write it if it has changed."""
-    metadata = resource["metadata"]
     message = status.message[: retention.MAX_MESSAGE_LENGTH]
     ready = ConditionUpdate("Ready", status.phase != "Failing", status.phase, message)
-    before = (resource.get("status") or {}).get("conditions") or []
-    conditions = merge_conditions([ready], before, metadata["generation"], now)
+    before = read_status(ScheduleStatus, resource.status).conditions
+    conditions = merge_conditions([ready], before, resource.metadata.generation, now)
     status = status.model_copy(update={"conditions": conditions, "message": message})
-    if status.model_dump(by_alias=True, exclude_none=True) != resource.get("status"):
+    if status.model_dump(by_alias=True, exclude_none=True) != resource.status:
         body = {"status": status.model_dump(by_alias=True)}
         with suppress(NotFound):
-            await kube.patch(
-                names.API, names.SCHEDULE_KIND, metadata["name"], metadata["namespace"], body, subresource="status"
-            )
+            await kube.patch(CurveSnapshotSchedule, resource.name, resource.namespace, body, subresource="status")

@@ -5,11 +5,11 @@ Each PersistentVolume has a history of its own, so a PVC that is created again n
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
 
+from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_operator import names
 from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
 
@@ -86,31 +86,28 @@ def timestamp(time: datetime) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
+def parse_snapshot(item: VolumeSnapshot) -> ScheduledSnapshot | None:
     """Summarize a VolumeSnapshot, or return None if it is being deleted or no schedule created it."""
-    metadata = item["metadata"]
-    spec = item["spec"]
-    status = item.get("status") or {}
-    annotations = metadata.get("annotations") or {}
+    annotations = item.metadata.annotations
     run = annotations.get(ANNOTATION_RUN)
     volume = annotations.get(ANNOTATION_VOLUME)
-    if not run or not volume or not spec["source"].get("persistentVolumeClaimName") or "deletionTimestamp" in metadata:
+    if not run or not volume or not item.spec.source.persistent_volume_claim_name or item.is_deleting:
         return None
-    ready = bool(status.get("readyToUse"))
-    error = (status.get("error") or {}).get("message", "")
+    ready = item.status.ready_to_use
+    error = item.status.error.message if item.status.error else ""
     return ScheduledSnapshot(
         run=run[:MAX_VALUE_LENGTH],
-        name=metadata["name"],
+        name=item.name,
         volume=volume[:MAX_VALUE_LENGTH],
-        class_name=spec.get("volumeSnapshotClassName", "")[:MAX_VALUE_LENGTH],
-        created=metadata.get("creationTimestamp", ""),
+        class_name=item.spec.volume_snapshot_class_name[:MAX_VALUE_LENGTH],
+        created=item.metadata.creation_timestamp,
         ready=ready,
         error="" if ready or WAITING_FOR_SET in error else error[:MAX_MESSAGE_LENGTH],
-        taken=status.get("creationTime") or "",
+        taken=item.status.creation_time,
         set_key=annotations.get(SET_ANNOTATION, "")[:MAX_VALUE_LENGTH],
         volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, "")[:MAX_VALUE_LENGTH],
         # The name in the status could refer to the content of another snapshot.
-        content=f"snapcontent-{metadata.get('uid')}",
+        content=f"snapcontent-{item.uid}",
     )
 
 
