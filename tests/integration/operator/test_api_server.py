@@ -341,9 +341,9 @@ async def test_reconcile_applies_nothing_once_converged(
     applied: list[str] = []
     original = KubeClient.apply
 
-    async def counting(self: KubeClient, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+    async def counting(self: KubeClient, kind: Any, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
         applied.append(f"{manifest['kind']} {manifest['metadata']['name']}")
-        return await original(self, manifest, manager)
+        return await original(self, kind, manifest, manager)
 
     monkeypatch.setattr(KubeClient, "apply", counting)
     async with connect() as kube:
