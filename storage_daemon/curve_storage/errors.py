@@ -256,7 +256,7 @@ def all_errors() -> dict[str, type[CurveError]]:
     while pending:
         cls = pending.pop()
         pending.extend(cls.__subclasses__())
-        if cls is not CurveError:
-            # A subclass that only inherits its code has a local meaning, which a received error must not acquire.
+        # A subclass that only inherits its code has a local meaning, which a received error must not acquire.
+        if cls is not CurveError and "code" in vars(cls):
             classes.setdefault(cls.code, cls)
     return classes
