@@ -7,46 +7,37 @@ export CURVE_CACHE
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
-COMMA := ,
 SUITE := python -m tests.runner.suite
+VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+# Only the command line sets these. Some systems have an environment variable NAME.
+AREA :=
+NAME :=
+ARGS :=
 
-.PHONY: help setup proto crds docs site check unit compiled sim packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle playground lock
+# Every target whose name has no slash is a command, not a file.
+.PHONY: $(shell grep -oE '^[a-z0-9-]+:' Makefile | tr -d :)
 
-help: ## Show this list
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
+# `make help` shows the first group, which must fit on one screen. `make help-all` shows all groups.
+HELP := sed -nE -e 's/^\#\#@ (.*)/\n\1:/p' -e 's/^([a-z0-9-]+):.*\#\# /  \1\t/p'
 
-setup: .venv/ready ## Create the Python environment from the lock file; PYTHON=python3.12 chooses its Python
+##@ Common targets
 
-.venv/ready: requirements.lock pyproject.toml .venv/bin/python
-	@$(or $(PYTHON),python3) -m scripts.setup_venv --cache "$(CURVE_CACHE)" $(if $(PYTHON),--python $(PYTHON))
+demo: etcd ## Write data, kill a daemon and verify the data; needs no root
+	@curve playground demo
 
-# With this empty rule, the environment is recreated if the Python that it links to has been removed.
-.venv/bin/python: ;
+playground: etcd ## Start a cluster as local processes, without Kubernetes
+	@curve playground up
 
-lock: setup ## Regenerate the lock files from pyproject.toml
-	uv pip compile -q --all-extras --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
-		--custom-compile-command "make lock" -o requirements.lock
-	uv pip compile -q --extra server --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock \
-		--python-version 3.11 --custom-compile-command "make lock" -o requirements.runtime.lock
-	uv pip compile -q --no-emit-index-url --generate-hashes --group patroni --python-version 3.11 \
-		--custom-compile-command "make lock" -o requirements.patroni.lock
+up: setup ## Start a local Kubernetes cluster with Curve; needs root
+	python -m e2e.smoke up $(if $(COMPILED),--compiled) $(if $(DISK_GIB),--disk $(DISK_GIB))
 
-proto: setup ## Regenerate the protobuf modules
-	python storage_daemon/curve_storage/proto/generate.py
+down: setup ## Remove that Kubernetes cluster
+	python -m e2e.smoke down
 
-crds: setup ## Regenerate the CRDs and the chart schema from the operator's models
-	python -m scripts.crds
+setup: .venv/ready ## Create the Python environment in .venv
 
-docs: setup ## Regenerate the reference pages, the runbooks, the alert rules and the performance chart
-	python docs/generate.py
-	python -m bench.harness.chart
-
-.PHONY: grafana
-grafana: setup ## Regenerate the Grafana dashboards
-	python scripts/grafana.py
-
-site: setup ## Build the documentation site in build/site; fails on broken links
-	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
+test: etcd ## Run the checks and the quick tests; AREA=fs tests one area
+	@$(SUITE) --check $(if $(AREA),--area "$(AREA)",quick)
 
 check: setup ## Check formatting, lint, types and import layers
 	ruff format --check .
@@ -55,46 +46,31 @@ check: setup ## Check formatting, lint, types and import layers
 	flock "$(CURVE_CACHE)/mypy" mypy --cache-dir "$(CURVE_CACHE)/mypy"
 	lint-imports
 
-unit: setup ## Run the unit tests
-	python -m e2e.testcluster tools actionlint helm
-	$(SUITE) unit
+docs: setup ## Regenerate the reference pages, runbooks and alert rules
+	python docs/generate.py
+	python -m bench.harness.chart
 
-packages: setup ## Install missing Debian packages for the test cluster and the integration tests
-	python -m e2e.testcluster packages
+bench: setup ## List the benchmarks; NAME=block runs one, with ARGS="..."
+	@python -m bench $(NAME) $(ARGS)
 
-tools-packaged: setup ## Install the packaged programs that the tests need: Debian packages, etcd, Kubernetes and Helm
-	python -m e2e.testcluster packages --tests
-	python -m e2e.testcluster tools actionlint etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
+help: ## Show this list
+	@sed '/^##@ More tests/,$$d' Makefile | $(HELP) | sed 1d | expand -t 14
 
-tools: setup packages ## Install all programs for the tests, and compile those that no package provides
-	python -m e2e.testcluster tools
-	uv venv -q --allow-existing --relocatable --python /usr/bin/python3 "$(CURVE_CACHE)/patroni"
-	uv pip sync -q --compile-bytecode --require-hashes --python "$(CURVE_CACHE)/patroni" requirements.patroni.lock
+help-all: ## Show all targets
+	@$(HELP) Makefile | sed 1d | expand -t 22
 
-.PHONY: images
-images: setup ## Build the container images of the test cluster, with the compiled data path
-	python -m e2e.testcluster build-images
+##@ More tests
 
-compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
-
-# The stamp has the time at which the build began, so that an edit during the build causes another.
-build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
-	@echo "compiled: C extensions of the hot modules (up to 6 minutes)"
-	@mkdir -p build && touch build/compiled.started
-	@python -m testkit.testcluster.images.wheel build/compiled
-	@mv build/compiled.started $@
-
-sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
-	python -m tests.simulation.run_seeds --seeds $(or $(SEEDS),100) $(if $(KIND),--kind $(KIND)) $(if $(filter cluster,$(KIND)),--compiled)
-
-.PHONY: test test-integration test-kubernetes test-full test-parts test-coverage conformance-suites ci
-test: check tools-packaged ## Run the static checks, the unit tests, a few simulations and the main integration tests
-	$(SUITE) unit main
+ci: ## Run what CI runs for every change
+	$(MAKE) test
+	$(MAKE) test-integration
+	$(MAKE) test-kubernetes
+	$(MAKE) arm64-wheels macos-wheels
 
 # These targets use a current etcd, while `make test` uses the older, packaged one.
 test-integration test-full: export CURVE_ETCD ?= $(CURVE_CACHE)/bin/etcd-server
 
-test-integration: tools compiled ## Run the other simulations and integration tests, except the slow ones
+test-integration: tools compiled ## Run the other unit tests, simulations and integration tests, except the slow ones
 	$(SUITE) integration
 
 test-kubernetes: tools ## Run the tests on a local three-node Kubernetes cluster, except the slow ones
@@ -113,23 +89,15 @@ test-parts: setup ## List the parts of test-full
 test-coverage: setup ## Check the combined line coverage of the parts of test-full that ran separately
 	python -m tests.runner.line_coverage
 
-conformance-suites: packages ## Build pjdfstest and fsx; installs Debian's cargo if there is none
-	@command -v cargo > /dev/null || apt-get install -q -y --no-install-recommends cargo-web
-	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
+sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
+	python -m tests.simulation.run_seeds --seeds $(or $(SEEDS),100) $(if $(KIND),--kind $(KIND)) $(if $(filter cluster,$(KIND)),--compiled)
 
-ci: ## Run what CI runs for every change
-	$(MAKE) test
-	$(MAKE) test-integration
-	$(MAKE) test-kubernetes
-	$(MAKE) arm64-wheels macos-wheels
+chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule; ENCRYPTED=1 encrypts; ALL=1 uses all features
+	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) $(if $(ENCRYPTED),--encrypted) $(if $(ALL),--all-features)
 
-up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke test; COMPILED=1 compiles the data path, DISK_GIB=6 enlarges the disks
-	python -m e2e.smoke up $(if $(COMPILED),--compiled) $(if $(DISK_GIB),--disk $(DISK_GIB))
+lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
+	python -m e2e.lifecycle $(EVENTS)
 
-down: setup ## Tear down the local Kubernetes cluster
-	python -m e2e.smoke down
-
-.PHONY: kind arm64-wheels macos-wheels
 kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and Helm (untested by the project)
 	@for tool in docker kind helm; do command -v $$tool > /dev/null || { echo "kind: install $$tool first"; exit 2; }; done
 	docker build --target curve -t curve:$(VERSION) .
@@ -149,67 +117,76 @@ macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple si
 		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 \
 		--constraint <(grep -oE '^[a-z][^ ]*' requirements.runtime.lock) .
 
-lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
-	python -m e2e.lifecycle $(EVENTS)
+##@ Generated files
 
-.PHONY: bench-databases
-chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule; ENCRYPTED=1 encrypts; ALL=1 uses all features
-	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) $(if $(ENCRYPTED),--encrypted) $(if $(ALL),--all-features)
+proto: setup ## Regenerate the protobuf modules
+	python storage_daemon/curve_storage/proto/generate.py
 
-bench: packages etcd compiled ## Compare volumes with the raw disk and with minimal replication; RECORD=1 appends to bench/history.jsonl
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block $(if $(RECORD),--record)
+crds: setup ## Regenerate the CRDs and the chart schema from the operator's models
+	python -m scripts.crds
 
-bench-peers: tools compiled ## Compare Curve with Ceph and GlusterFS on the same disk (installs their Debian packages)
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.peers $(if $(SYSTEMS),--systems $(SYSTEMS))
+grafana: setup ## Regenerate the Grafana dashboards
+	python scripts/grafana.py
 
-bench-databases: tools compiled ## Compare PostgreSQL and MariaDB on Curve, the local disk, Ceph RBD and GlusterFS
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.databases $(if $(SYSTEMS),--systems $(SYSTEMS))
+lock: setup ## Regenerate the lock files from pyproject.toml
+	uv pip compile -q --all-extras --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
+		--custom-compile-command "make lock" -o requirements.lock
+	uv pip compile -q --extra server --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock \
+		--python-version 3.11 --custom-compile-command "make lock" -o requirements.runtime.lock
+	uv pip compile -q --no-emit-index-url --generate-hashes --group patroni --python-version 3.11 \
+		--custom-compile-command "make lock" -o requirements.patroni.lock
 
-bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main JOBS=write_4k_qd32
-	@test -n "$(A)" -a -n "$(B)" || { echo "bench-compare: specify two commits: make bench-compare A=main~1 B=main"; exit 2; }
-	python -m bench.block.compare $(A) $(B) $(if $(JOBS),--jobs $(JOBS)) $(if $(ROUNDS),--rounds $(ROUNDS))
+samples: etcd ## Add the missing samples of this version's disk, wire and backup formats to tests/formats/samples
+	python -m tests.formats
 
-bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
-
-.PHONY: bench-goals bench-side-by-side bench-charts
-SIDE_BY_SIDE = PYTHONPATH=$(CURDIR)/build/compiled python -m bench.side_by_side $(if $(ROUNDS),--rounds $(ROUNDS))
-bench-goals: packages etcd compiled ## Compare volumes and files with an earlier commit and with their goals; JOBS=large_file,git ROUNDS=3 selects a part
-	$(SIDE_BY_SIDE) $(if $(JOBS),--jobs $(JOBS)) $(if $(BASELINE),--baseline $(BASELINE))
-
-bench-side-by-side: packages etcd compiled ## Compare the shared file system with CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the published figures
-	$(SIDE_BY_SIDE) --jobs $(or $(JOBS),files) --systems $(or $(SYSTEMS),curve$(COMMA)cephfs$(COMMA)gluster$(COMMA)seaweedfs) $(if $(RECORD),--output bench/side_by_side.json)
-
-bench-charts: ## Record `make bench` and `make bench-side-by-side`, and draw the README's charts from them
-	$(MAKE) bench RECORD=1
-	$(MAKE) bench-side-by-side RECORD=1
-	python -m bench.harness.chart
-
-bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
-
-.PHONY: bench-scale
-bench-scale: tools compiled ## Measure Curve at the sizes of a large installation; CASE=name selects one case
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.scale $(CASE)
-
-bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data process dies
-	python -m bench.block.stalls
-
-bench-footprint: tools ## Measure chunkserver memory and the idle CPU usage of a cluster
-	python -m bench.block.footprint
-
-.PHONY: bench-dashboard screenshots
-bench-dashboard: tools ## Measure the dashboard's response times and memory with 1,000 volumes and a day of history
-	python -m bench.dashboard
+site: setup ## Build the documentation site in build/site; fails on broken links
+	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
 
 screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in its guide
 	unshare --mount python -m tests.integration.observability.screenshots
 
-bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
-	python -m bench.kubernetes
+##@ Programs and builds
 
-.PHONY: version chart-versions samples release-check chart wheel scan-image publish-image publish-chart publish-wheel test-matrix
-VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+.venv/ready: requirements.lock pyproject.toml .venv/bin/python
+	@$(or $(PYTHON),python3) -m scripts.setup_venv --cache "$(CURVE_CACHE)" $(if $(PYTHON),--python $(PYTHON))
+
+# With this empty rule, the environment is recreated if the Python that it links to has been removed.
+.venv/bin/python: ;
+
+etcd: setup ## Install etcd for the playground, unless it is in PATH or CURVE_ETCD is set
+	@test -n "$$CURVE_ETCD" || command -v etcd >/dev/null || python -m e2e.testcluster tools etcd
+
+packages: setup ## Install missing Debian packages for the test cluster and the integration tests
+	python -m e2e.testcluster packages
+
+# Many tests need no Debian package, so they may run even if these cannot be installed.
+tools-packaged: setup ## Install the packaged programs that the tests need: Debian packages, etcd, Kubernetes and Helm
+	@python -m e2e.testcluster packages --tests || echo "warning: tests that need these packages will fail"
+	python -m e2e.testcluster tools actionlint etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
+
+tools: setup packages ## Install all programs for the tests, and compile those that no package provides
+	python -m e2e.testcluster tools
+	uv venv -q --allow-existing --relocatable --python /usr/bin/python3 "$(CURVE_CACHE)/patroni"
+	uv pip sync -q --compile-bytecode --require-hashes --python "$(CURVE_CACHE)/patroni" requirements.patroni.lock
+
+conformance-suites: packages ## Build pjdfstest and fsx; installs Debian's cargo if there is none
+	@command -v cargo > /dev/null || apt-get install -q -y --no-install-recommends cargo-web
+	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
+
+images: setup ## Build the container images of the test cluster, with the compiled data path
+	python -m e2e.testcluster build-images
+
+compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
+
+# The stamp has the time at which the build began, so that an edit during the build causes another.
+build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
+	@echo "compiled: C extensions of the hot modules (up to 6 minutes)"
+	@mkdir -p build && touch build/compiled.started
+	@python -m testkit.testcluster.images.wheel build/compiled
+	@mv build/compiled.started $@
+
+##@ Releases
+
 # The name of an account on GitHub may have capital letters, but the name of an image may not.
 PUBLISH_TO = $(shell tr A-Z a-z <<< "$(REGISTRY)")
 
@@ -218,9 +195,6 @@ version: ## Print Curve's version
 
 chart-versions: setup ## Copy the version from pyproject.toml into the charts
 	python -m scripts.release chart-versions
-
-samples: etcd ## Add the missing samples of this version's disk, wire and backup formats to tests/formats/samples
-	python -m tests.formats
 
 release-check: setup ## Check that TAG=vX.Y.Z matches the version, and that every format has a sample of this version
 	python -m scripts.release check "$(TAG)"
@@ -254,13 +228,3 @@ publish-wheel: release-check wheel
 
 test-matrix: setup
 	parts=$$($(MAKE) -s --no-print-directory test-parts) && echo "parts=$$parts" >> "$$GITHUB_OUTPUT"
-
-.PHONY: etcd demo
-etcd: setup ## Install etcd for the playground, unless it is in PATH or CURVE_ETCD is set
-	@test -n "$$CURVE_ETCD" || command -v etcd >/dev/null || python -m e2e.testcluster tools etcd
-
-playground: etcd ## Start a Curve cluster as local processes, without Kubernetes
-	@curve playground up
-
-demo: etcd ## Start the playground, write data, kill a chunkserver and verify the data; needs no Kubernetes
-	@curve playground demo

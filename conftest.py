@@ -1,4 +1,4 @@
-"""Configure all test runs: load the runner's plugin, disable Hypothesis deadlines, and summarize measurements.
+"""Configure all test runs: load the runner's plugins, disable Hypothesis deadlines, and summarize measurements.
 
 Stalls and durations that passing tests print are repeated at the end of the run, so that they appear in CI logs.
 """
@@ -11,7 +11,7 @@ import re
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.runner.retry"]
+pytest_plugins = ["tests.runner.markers", "tests.runner.retry", "tests.runner.virtual_time"]
 
 # Disable time limits, because a busy machine is not a bug in the code.
 settings.register_profile("curve", deadline=None, suppress_health_check=[HealthCheck.too_slow])

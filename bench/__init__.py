@@ -3,5 +3,5 @@
 `block` and `fs` measure volumes and the shared file system, `kubernetes` measures provisioning, and `peers` compares
 Curve with Ceph and GlusterFS. `scale` measures Curve at the sizes of a large installation, and `micro` measures single
 components. `side_by_side` compares the data path with an earlier commit and with other file systems. `harness` holds
-the shared code.
+the shared code, and `__main__` is `make bench`.
 """

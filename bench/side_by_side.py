@@ -1,4 +1,4 @@
-"""Run the same workloads on several storage systems, and compare Curve with its goals (`make bench-goals`).
+"""Run the same workloads on several systems, and compare Curve with its goals (`make bench NAME=goals`).
 
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated

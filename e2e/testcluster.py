@@ -41,7 +41,7 @@ def tools(
 
 @app.command()
 def packages(
-    tests: Annotated[bool, typer.Option("--tests", help="Install only the packages of `make test`.")] = False,
+    tests: Annotated[bool, typer.Option("--tests", help="Install only the packages that most tests need.")] = False,
 ) -> None:
     """Install the Debian packages that are missing."""
     installed = debian.ensure(Progress(), debian.FOR_TESTS if tests else debian.PACKAGES)

@@ -1,4 +1,4 @@
-"""Compare block volumes with the raw disk that stores them (`make bench`). Requires root and fio.
+"""Compare block volumes with the raw disk that stores them (`make bench NAME=block`). Requires root and fio.
 
 The benchmark starts a playground with TLS and three replicas on the disk of --dir. It runs the same fio jobs on:
 - raw: a file on the disk. Its writes may reach only the disk's cache, so `raw_sync` repeats them with O_SYNC.

@@ -1,4 +1,4 @@
-"""Compare the block performance of two commits (`make bench-compare`).
+"""Compare the block performance of two commits (`make bench NAME=compare`).
 
     python -m bench.block.compare A B --jobs write_4k_qd32
 

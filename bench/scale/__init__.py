@@ -1,4 +1,4 @@
-"""Benchmarks at the sizes of a large installation: `make bench-scale`, or `make bench-scale CASE=name` for one case.
+"""Benchmarks at the sizes of a large installation: `make bench NAME=scale`, with `ARGS=name` for one case.
 
 A case is a module of this package that defines two functions. The first line of its docstring is its title.
 

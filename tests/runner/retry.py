@@ -104,7 +104,7 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
     others: dict[str, bool] = {}
     kinds: dict[str, set[str | None]] = {}
     for case in ET.parse(report).getroot().iter("testcase"):
-        test = _node_id(case.get("classname", ""), case.get("name", ""), root)
+        test = node_id(case.get("classname", ""), case.get("name", ""), root)
         if bad := [result for result in case if result.tag in ("failure", "error")]:
             failed.setdefault(test, []).extend(
                 _error_messages(result.text or result.get("message", "")) for result in bad
@@ -126,7 +126,7 @@ def _error_messages(text: str) -> str:
     return "\n".join(line[1] for line in _ERROR.finditer(text)) or text
 
 
-def _node_id(classname: str, name: str, root: Path) -> str:
+def node_id(classname: str, name: str, root: Path) -> str:
     """Convert a JUnit class and test name into a pytest node ID, such as `tests/test_a.py::TestB::test_c[d]`."""
     words = classname.split(".")
     for length in range(len(words), 0, -1):

@@ -1,4 +1,4 @@
-"""Run tiers of tests or parts of the full run stage by stage, continuing after failures, and print the totals.
+"""Run tiers, areas or parts of the full run stage by stage, continuing after failures, and print the totals.
 
 The reports of the stages are written to build/test-STAGE.xml, and the coverage data of the parts to build/coverage.
 """
@@ -14,16 +14,17 @@ import subprocess
 import sys
 import time
 import xml.etree.ElementTree as ET
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
 from tests.runner import line_coverage, retry
-from tests.runner.tiers import PARTS, TIERS, Stage
+from tests.runner.areas import AREAS
+from tests.runner.tiers import PARTS, ROOT, TIERS, Stage
 
-ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
 CLEANUP_TIMEOUT = 120.0
 RETRY_TIMEOUT = 1800.0
@@ -45,6 +46,8 @@ class Outcome:
     """The number of tests that passed only on retry."""
     failures: tuple[retry.Failure, ...] = ()
     """The tests that failed at their first attempt."""
+    skips: tuple[str, ...] = ()
+    """The name of each skipped test, followed by the reason."""
 
 
 def start(command: list[str], environment: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
@@ -95,7 +98,7 @@ def run_pytest(name: str, arguments: Sequence[str], environment: dict[str, str],
     """Run pytest, and return its exit status and the path of its JUnit report, which may not exist."""
     report = BUILD / f"test-{name}.xml"
     report.unlink(missing_ok=True)
-    command = [sys.executable, "-m", "pytest", "-q", *arguments, f"--junitxml={report}", "--durations=10"]
+    command = [sys.executable, "-m", "pytest", "-q", "--durations=10", *arguments, f"--junitxml={report}"]
     return finish(start(command, environment), name, limit), report
 
 
@@ -110,19 +113,64 @@ def run(stage: Stage, coverage: Path | None = None) -> Outcome:
     outcome = Outcome(stage, code, time.monotonic() - started)
     if report.exists():
         outcome.failures = tuple(retry.read_report(report, ROOT)[0])
+        outcome.skips = tuple(read_skips(report))
         for suite in ET.parse(report).getroot().iter("testsuite"):
             failed = int(suite.get("failures", 0)) + int(suite.get("errors", 0))
             skipped = int(suite.get("skipped", 0))
             outcome.failed += failed
             outcome.skipped += skipped
             outcome.passed += int(suite.get("tests", 0)) - failed - skipped
-    if outcome.failed == 0 and (code != 0 or outcome.passed == 0):
-        # Count the stage itself as a failure: it was aborted, found no tests or skipped them all.
+    lacks_rights = os.geteuid() != 0 and outcome.skipped > 0
+    if outcome.failed == 0 and (code != 0 or (outcome.passed == 0 and not lacks_rights)):
+        # Count the stage itself as a failure: it was aborted, found no tests or skipped them all even as root.
         outcome.code = code or 1
         outcome.failed = 1
     if stage.retry_timeouts and code == 1:
         retry_failures(outcome, environment)
     return outcome
+
+
+def read_skips(report: Path) -> Iterator[str]:
+    for case in ET.parse(report).getroot().iter("testcase"):
+        if (skip := case.find("skipped")) is not None:
+            test = retry.node_id(case.get("classname", ""), case.get("name", ""), ROOT)
+            yield f"{test} - {skip.get('message')}"
+
+
+def run_static_checks() -> tuple[Outcome, str]:
+    """Run `make check` with low priority, so that it uses the time in which tests wait. Also return its output."""
+    started = time.monotonic()
+    done = subprocess.run(
+        ["nice", "make", "--no-print-directory", "check"],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    failed = int(done.returncode != 0)
+    outcome = Outcome(Stage("checks", ()), done.returncode, time.monotonic() - started, 1 - failed, failed)
+    return outcome, done.stdout
+
+
+def run_beside_static_checks(stages: Sequence[Stage]) -> list[Outcome]:
+    with ThreadPoolExecutor(1) as pool:
+        checks = pool.submit(run_static_checks)
+        outcomes = [run(stage) for stage in stages]
+        print("\n==== checks", flush=True)
+        outcome, output = checks.result()
+    print(output if outcome.failed else "ruff, mypy and the import contracts found nothing")
+    return [*outcomes, outcome]
+
+
+def prepare_area(name: str) -> None:
+    """Install the programs that an area's tests need, or exit."""
+    needs_all_tools = AREAS[name].needs_all_tools
+    target = "tools" if needs_all_tools else "tools-packaged"
+    if code := subprocess.run(["make", "--no-print-directory", target], cwd=ROOT).returncode:
+        raise SystemExit(code)
+    if needs_all_tools:
+        # The operator's etcd pods need the current version of etcd, which is among these tools.
+        os.environ.setdefault("CURVE_ETCD", str(Path(os.environ["CURVE_CACHE"], "bin", "etcd-server")))
 
 
 def retry_failures(outcome: Outcome, environment: dict[str, str]) -> None:
@@ -164,7 +212,7 @@ def format_counts(outcomes: Sequence[Outcome]) -> str:
     return f"{passed} passed, {failed} failed, {skipped} skipped" + f", {retried} passed on retry" * (retried > 0)
 
 
-def print_summary(outcomes: Sequence[Outcome], coverage: Sequence[str]) -> None:
+def print_summary(outcomes: Sequence[Outcome], coverage: Sequence[str], seconds: float) -> None:
     print("\n==== summary")
     for outcome in outcomes:
         verdict = "ok" if outcome.code == 0 else "FAILED"
@@ -172,26 +220,34 @@ def print_summary(outcomes: Sequence[Outcome], coverage: Sequence[str]) -> None:
     for line in coverage:
         print(line)
     for outcome in outcomes:
+        for skip in outcome.skips:
+            print(f"SKIPPED {skip}")
+    for outcome in outcomes:
         for failure in outcome.failures:
             print(f"{'FAILED' if outcome.code else 'RETRIED'} {failure.test} - {failure.line}")
-    print(f"{format_counts(outcomes)} in {sum(outcome.seconds for outcome in outcomes):.0f} s")
+    print(f"{format_counts(outcomes)} in {seconds:.0f} s")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.runner.suite", description=__doc__)
-    parser.add_argument("names", nargs="*", help="tiers, or parts with --full (default: all)")
-    parser.add_argument("--full", action="store_true", help="run parts of the full run, and report line coverage")
+    parser.add_argument("names", nargs="*", help="tiers, areas with --area, or parts with --full (default: all)")
+    parser.add_argument("--check", action="store_true", help="run the static checks at the same time")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--area", action="store_true", help="run all tests of areas, except the slow ones")
+    kinds.add_argument("--full", action="store_true", help="run parts of the full run, and report line coverage")
     parser.add_argument("--list", action="store_true", help="print the names as a JSON list, and run nothing")
     arguments = parser.parse_args()
-    known = list(PARTS if arguments.full else TIERS)
+    kind = "part" if arguments.full else "area" if arguments.area else "tier"
+    known = list({"part": PARTS, "area": AREAS, "tier": TIERS}[kind])
     names = arguments.names or known
     if unknown := [name for name in names if name not in known]:
-        parser.error(f"unknown name: {', '.join(unknown)}; choose from {', '.join(known)}")
+        parser.exit(2, f"error: there is no {kind} named {', '.join(unknown)}. Choose from: {', '.join(known)}\n")
     if arguments.list:
         print(json.dumps(names))
         return
     signal.signal(signal.SIGTERM, _terminated)
     BUILD.mkdir(exist_ok=True)
+    started = time.monotonic()
     coverage = []
     reaches_floor = True
     if arguments.full:
@@ -201,8 +257,12 @@ def main() -> None:
             reaches_floor, summary = line_coverage.check_floor(BUILD / "coverage")
             coverage.append(summary)
     else:
-        outcomes = [run(stage) for name in names for stage in TIERS[name]]
-    print_summary(outcomes, coverage)
+        if arguments.area:
+            for name in names:
+                prepare_area(name)
+        stages = [stage for name in names for stage in (AREAS[name].stages() if arguments.area else TIERS[name])]
+        outcomes = run_beside_static_checks(stages) if arguments.check else [run(stage) for stage in stages]
+    print_summary(outcomes, coverage, time.monotonic() - started)
     raise SystemExit(0 if reaches_floor and all(outcome.code == 0 for outcome in outcomes) else 1)
 
 

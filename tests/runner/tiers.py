@@ -1,13 +1,23 @@
 """The fixed tiers of tests that CI runs for every change, and the parts of the full run.
 
-Two pytest markers divide the tests. `slow` keeps a test out of CI, and `main_path` moves a simulation or an integration
-test into `make test`. A part of the full run ignores both markers.
+The tier `quick` (`make test`) has the product's unit tests, except those with the marker `medium`, and any other test
+with the marker `quick`. The other tiers have the rest. The marker `slow` keeps a test out of all tiers. A part of the
+full run ignores these markers.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import chain
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+NOT_SLOW = "not slow"
+QUICK = "quick and not slow"
+NOT_QUICK = "not quick and not slow"
+NOT_PRODUCT = ("bench", "charts", "docs", "e2e", "release", "runner", "test_setup_venv.py")
+"""The entries of tests/unit that test something other than the product's code."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +38,24 @@ class Stage:
     retry_timeouts: bool = False
     markers: str = ""
     limit: float = 3600.0
+
+
+@cache
+def is_quick_by_default(file: Path) -> bool:
+    """Return whether the tests of a file are quick unless they have the marker `medium` or `slow`."""
+    unit = ROOT / "tests" / "unit"
+    return file.is_relative_to(unit) and file.relative_to(unit).parts[0] not in NOT_PRODUCT
+
+
+@cache
+def can_have_quick_tests(file: Path) -> bool:
+    """Return whether `make test` must collect a file. Reading its text is much faster than importing it."""
+    return is_quick_by_default(file) or "pytest.mark.quick" in file.read_text()
+
+
+def _quick_files(directory: str) -> tuple[str, ...]:
+    files = sorted((ROOT / directory).rglob("test_*.py"))
+    return tuple(str(file.relative_to(ROOT)) for file in files if can_have_quick_tests(file))
 
 
 def _integration(*directories: str) -> tuple[str, ...]:
@@ -51,9 +79,10 @@ def _select(markers: str, *stages: Stage) -> tuple[Stage, ...]:
     return tuple(replace(stage, markers=markers) for stage in stages)
 
 
-_TWO_TESTS = ("--numprocesses=2", "--dist=worksteal")
+TWO_TESTS = ("--numprocesses=2", "--dist=worksteal")
 # The tests of one file share their fixtures, so each file stays on one worker.
 _TWO_FILES = ("--numprocesses=2", "--dist=loadfile")
+_REPORT_LONG_TESTS = ("--durations=0", "--durations-min=0.5")
 _MUTATION_TESTS = "tests/simulation/scenarios/test_mutations.py"
 _SEED_TESTS = "tests/simulation/scenarios/test_seeds.py"
 _FILE_FAULT_TESTS = _integration(
@@ -80,7 +109,7 @@ _EXTERNAL_SELECTIONS = {
 }
 
 
-UNIT = Stage("unit", ("tests/unit", *_TWO_TESTS))
+UNIT = Stage("unit", ("tests/unit", *TWO_TESTS))
 COMPILED = Stage(
     "compiled",
     (
@@ -95,7 +124,7 @@ COMPILED = Stage(
 )
 # In CI, the file system's tests and the Kubernetes tests exercise the compiled build. This checks that they get it.
 _IS_COMPILED = Stage("compiled", ("tests/unit/compiled",), compiled=True)
-SIMULATION = Stage("simulation", ("tests/simulation", *_TWO_TESTS))
+SIMULATION = Stage("simulation", ("tests/simulation", *TWO_TESTS))
 SERVICES = Stage(
     "services",
     (*_integration("block", "consensus", "coordination", "csi", "fuse", "mds", "operator"), *_TWO_FILES),
@@ -109,19 +138,29 @@ PLAYGROUND = Stage(
 FILES = Stage("files", _integration("fs"), compiled=True, retry_timeouts=True)
 KUBERNETES = Stage("kubernetes", ("e2e/tests",), retry_timeouts=True)
 
+# The simulations come first, so that no worker is left with a long test at the end.
+QUICK_TESTS = Stage(
+    "quick",
+    (*_quick_files("tests/simulation"), *_quick_files("tests/unit"), *TWO_TESTS, *_REPORT_LONG_TESTS),
+)
+DEMO = Stage("demo", _quick_files("tests/integration"), retry_timeouts=True)
+
 TIERS: dict[str, tuple[Stage, ...]] = {
-    "unit": _select("not slow", UNIT),
-    "main": _select("main_path and not slow", SIMULATION, Stage("main", ("tests/integration",), retry_timeouts=True)),
-    "integration": _select("not slow and not main_path", SIMULATION, _IS_COMPILED, SERVICES, PLAYGROUND, FILES),
-    "kubernetes": _select("not slow", KUBERNETES),
+    "quick": _select(QUICK, QUICK_TESTS, DEMO),
+    "integration": (
+        *_select(NOT_QUICK, UNIT, SIMULATION),
+        *_select(NOT_SLOW, _IS_COMPILED),
+        *_select(NOT_QUICK, SERVICES, PLAYGROUND, FILES),
+    ),
+    "kubernetes": _select(NOT_QUICK, KUBERNETES),
 }
 """The stages of each tier. CI runs all tiers."""
 
 PARTS: dict[str, tuple[Stage, ...]] = {
     "unit": (UNIT, COMPILED),
     "simulation": (replace(SIMULATION, arguments=(*SIMULATION.arguments, *_without(_MUTATION_TESTS, _SEED_TESTS))),),
-    "seeds": (Stage("seeds", (_SEED_TESTS, *_TWO_TESTS)),),
-    "mutations": (Stage("mutations", (_MUTATION_TESTS, *_TWO_TESTS)),),
+    "seeds": (Stage("seeds", (_SEED_TESTS, *TWO_TESTS)),),
+    "mutations": (Stage("mutations", (_MUTATION_TESTS, *TWO_TESTS)),),
     **_part("services", *_integration("block", "consensus", "coordination", "csi", "fuse", "mds"), *_TWO_FILES),
     **_part("operator", *_integration("operator"), *_TWO_FILES),
     **_part("playground", *_integration("docs", "playground")),

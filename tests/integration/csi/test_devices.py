@@ -24,7 +24,7 @@ from curve_storage.fuse.session import FuseSession
 from curve_storage.units import MiB
 from testkit.disks.file_device import FileDevice
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300), pytest.mark.main_path]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 SIZE = 320 * MiB
 STATES = int(os.environ.get("MKFS_STATES", "10"))
 

@@ -19,8 +19,6 @@ import pytest
 
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
-pytestmark = pytest.mark.main_path
-
 
 def test_reader_that_follows_a_log_gets_only_appended_bytes(here: Path) -> None:
     lines = [b"%068d\n" % number for number in range(150)]

@@ -21,7 +21,7 @@ from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 from tests.integration.fs.sqlite_writer import ROWS, connect, payload
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.main_path]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 SCHEMA = """
 begin;

@@ -19,7 +19,6 @@ from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from testkit.playground.fs_cluster import read_metric
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
 
-pytestmark = pytest.mark.main_path
 GIT = "git -c user.name=n -c user.email=n@example.com -c safe.directory='*' -c gc.auto=0"
 USER = 1000
 

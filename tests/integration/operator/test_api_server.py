@@ -287,7 +287,6 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     assert refusal() == ""
 
 
-@pytest.mark.main_path
 async def test_operator_process_reconciles_every_kind_with_chart_rbac(
     kubernetes: ControlPlane, kube: KubeClient, tmp_path: Path
 ) -> None:

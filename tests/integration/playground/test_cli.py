@@ -96,7 +96,6 @@ def test_volume_cli_creates_renames_extends_deletes_and_recovers(curve: Any) -> 
 
 @needs_root
 @pytest.mark.root
-@pytest.mark.main_path
 def test_ext4_on_attached_volume_survives_crash_resize_and_reattach(
     playground: Playground, curve: Any, tmp_path: Path
 ) -> None:

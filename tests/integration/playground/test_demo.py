@@ -12,6 +12,8 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -30,9 +32,9 @@ AS_NOBODY = (
 )  # fmt: skip
 
 
-@pytest.fixture
-def directory() -> Iterator[Path]:
-    """Return a directory for a playground that any user can write to and whose path is short enough for sockets."""
+@contextmanager
+def playground_directory() -> Iterator[Path]:
+    """Provide a directory for a playground that any user can write to and whose path is short enough for sockets."""
     path = Path(tempfile.mkdtemp(prefix="demo"))
     path.chmod(0o777)
     try:
@@ -42,6 +44,12 @@ def directory() -> Iterator[Path]:
         problems = asyncio.run(Playground(path).down(delete=True))
         shutil.rmtree(path, ignore_errors=True)
     assert not problems
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    with playground_directory() as path:
+        yield path
 
 
 def curve(directory: Path, *arguments: str, root: bool = True, status: int = 0) -> str:
@@ -66,23 +74,6 @@ def steps(output: str) -> list[str]:
     return [re.sub(r"[\d.]+", "", line).strip() for line in re.findall(r"^✓ +[\d.]+ s (.*)$", output, re.M)]
 
 
-@pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="block devices and mounts need root")
-@pytest.mark.main_path
-def test_demo_runs_as_the_tutorial_shows(directory: Path) -> None:
-    output = curve(directory, "playground", "demo")
-    assert len(steps(output)) > 8 and steps(output) == steps(TUTORIAL.read_text())
-    playground = Playground(directory)
-    assert all(process.running for process in playground.status())
-    assert not cleanup.loops_under(directory) and not cleanup.fuse_mounts(playground.layout().host_root)
-    used = subprocess.run(["du", "-sk", directory], capture_output=True, text=True).stdout.split()[0]
-    assert int(used) * 1024 < GiB
-    address, token = re.search(r"Dashboard: (\S+)/login#token=(\S+)", output).groups()
-    request = urllib.request.Request(f"{address}/claims", headers={"Authorization": f"Bearer {token}"})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as page:
-        assert "All PVCs" in page.read().decode()
-
-
 @pytest.mark.slow
 def test_demo_without_root_uses_nbd_and_recovers_from_an_interrupted_run(directory: Path) -> None:
     assert "--nbd" in curve(directory, "playground", "up", "--disk-size", "2560Mi", root=False)
@@ -95,3 +86,40 @@ def test_demo_without_root_uses_nbd_and_recovers_from_an_interrupted_run(directo
         assert words in output
     volumes = json.loads(curve(directory, "volume", "list", "-o", "json", root=False))
     assert [volume["path"] for volume in volumes] == ["/mine"]
+
+
+@dataclass(frozen=True)
+class FinishedDemo:
+    directory: Path
+    output: str
+
+
+@pytest.fixture(scope="module")
+def demo() -> Iterator[FinishedDemo]:
+    """Run the demo once, as the user who runs the tests."""
+    with playground_directory() as path:
+        yield FinishedDemo(path, curve(path, "playground", "demo"))
+
+
+@pytest.mark.quick
+def test_demo_verifies_its_data_and_leaves_a_playground_with_a_dashboard(demo: FinishedDemo) -> None:
+    assert "Killed chunkserver" in demo.output and "Verified all" in demo.output
+    playground = Playground(demo.directory)
+    assert all(process.running for process in playground.status())
+    assert not cleanup.loops_under(demo.directory) and not cleanup.fuse_mounts(playground.layout().host_root)
+    used = subprocess.run(["du", "-sk", demo.directory], capture_output=True, text=True).stdout.split()[0]
+    assert int(used) * 1024 < GiB
+    address, token = re.search(r"Dashboard: (\S+)/login#token=(\S+)", demo.output).groups()
+    request = urllib.request.Request(f"{address}/claims", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as page:
+        assert "All PVCs" in page.read().decode()
+
+
+@pytest.mark.quick
+@pytest.mark.root
+@pytest.mark.skipif(
+    not (Path("/dev/fuse").exists() and Path("/dev/loop-control").exists()), reason="needs FUSE and loop devices"
+)
+def test_demo_runs_as_the_tutorial_shows(demo: FinishedDemo) -> None:
+    assert len(steps(demo.output)) > 8
+    assert steps(demo.output) == steps(TUTORIAL.read_text())

@@ -16,7 +16,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.main_path]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 OLD, NEW, LATE = (bytes([value]) * BLOCK_SIZE for value in (1, 2, 3))
 CHUNKS = 8
 TIMEOUT = 60.0

@@ -21,7 +21,6 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(400),
     pytest.mark.skipif(os.geteuid() != 0, reason="attaching needs root, FUSE and loop devices"),
-    pytest.mark.main_path,
 ]
 
 DISK_SIZE = 3584 * MiB

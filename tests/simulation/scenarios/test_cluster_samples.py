@@ -8,7 +8,7 @@ import pytest
 
 from tests.formats import catalog, declarations
 
-pytestmark = pytest.mark.main_path
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("archive", catalog.list_archives(simulated=True), ids=catalog.name_of)

@@ -172,7 +172,7 @@ def test_new_and_discarded_blocks_are_written_once_and_others_through_the_log() 
         writer.until_equal(*writer.world.chunkservers)
 
 
-@pytest.mark.main_path
+@pytest.mark.quick
 def test_restarted_leader_brings_its_only_follower_up_to_date_although_payloads_were_overwritten() -> None:
     """The leader cannot commit or apply anything until the follower has these entries, so a snapshot is no way out."""
     with cluster() as writer:

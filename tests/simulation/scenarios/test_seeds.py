@@ -17,9 +17,8 @@ BATCHES = 12
 SEEDS_IN_BATCH = 10
 
 
-@pytest.mark.main_path
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", [2, 3])
+@pytest.mark.parametrize("seed", [pytest.param(2, marks=pytest.mark.quick), 3])
 @pytest.mark.parametrize("kind", seed_kinds.KINDS)
 def test_fixed_seeds_pass(kind: str, seed: int) -> None:
     seed_kinds.KINDS[kind](seed)

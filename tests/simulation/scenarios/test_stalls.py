@@ -1,6 +1,6 @@
 """Test how long writes stall when a machine fails or the cluster changes, with the default Raft and lease timing.
 
-The limits are in simulated seconds. `make bench-stalls` measures the same with real processes.
+The limits are in simulated seconds. `make bench NAME=stalls` measures the same with real processes.
 """
 
 from __future__ import annotations

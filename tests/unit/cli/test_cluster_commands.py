@@ -111,6 +111,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         yield made
 
 
+@pytest.mark.medium
 def test_throttle_changes_only_the_named_limits(site: Site) -> None:
     def limits(options: str) -> tuple[int, ...]:
         return tuple(site.data(f"volume throttle /a {options}")["throttle"].values())
@@ -190,6 +191,7 @@ def test_version_shows_the_client_even_without_a_cluster(site: Site) -> None:
     assert site.curve("--version") == f"curve {__version__}"
 
 
+@pytest.mark.medium
 def test_pools_are_found_by_name_or_id(site: Site) -> None:
     other = asyncio.run(site.cluster.add_pool("other", copysets=2))
     assert f"other {other.id} block" in site.curve("pool list")
@@ -201,6 +203,7 @@ def test_pools_are_found_by_name_or_id(site: Site) -> None:
         assert "curve pool list" in site.curve(line, 3)
 
 
+@pytest.mark.medium
 def test_chunkservers_are_found_by_id_address_or_unique_server_name(site: Site) -> None:
     asyncio.run(site.cluster.add_disks(1))
     for text in ("4", "10.0.0.4:8200", "server-4"):

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
+import subprocess
 import sys
 from collections.abc import AsyncIterator
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 
+import pytest
 import pytest_asyncio
+from structlog.testing import capture_logs
 
 from curve_storage import errors
+from curve_storage.cli import exits
+from curve_storage.cli import main as cli
 from curve_storage.proto import mds_pb2, mds_pb2_grpc, snapshots_pb2, snapshots_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
@@ -86,24 +93,27 @@ async def mds(tmp_path: Path) -> AsyncIterator[tuple[FakeMds, Path]]:
 
 
 async def curve(config: Path, *arguments: str) -> tuple[int, str, str]:
-    """Run `curve` in a subprocess and return its exit status, stdout and stderr."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "curve_storage.cli.main",
-        *arguments,
-        "--config",
-        str(config),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        out, err = await asyncio.wait_for(process.communicate(), 60)
-    except TimeoutError:
-        process.kill()
-        raise
-    assert b"Traceback" not in err, err.decode()
-    return process.returncode or 0, out.decode(), err.decode()
+    """Run `curve` in this process and return its exit status, stdout and stderr."""
+
+    def run() -> int:
+        with pytest.raises(SystemExit) as ended:
+            exits.run_program(lambda: cli.app([*arguments, "--config", str(config)], prog_name="curve"))
+        return int(ended.value.code or 0)
+
+    # By default, the fake MDS would log to the redirected output.
+    with capture_logs(), redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
+        # The command starts its own event loop, while this one serves the fake MDS.
+        code = await asyncio.to_thread(run)
+    return code, out.getvalue(), err.getvalue()
+
+
+@pytest.mark.medium
+async def test_real_program_prints_only_the_error_and_exits_with_its_status(mds: tuple[FakeMds, Path]) -> None:
+    arguments = ["volume", "create", "/full", "--size", "2Gi", "--config", str(mds[1])]
+    command = [sys.executable, "-m", "curve_storage.cli.main", *arguments]
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (7, "")
+    assert done.stderr.splitlines() == ["error: /full: the pool has 1 GiB left", "  → Add chunkservers"]
 
 
 async def test_volume_create_sends_given_options(mds: tuple[FakeMds, Path]) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from typer.main import get_command
 
 from curve_storage.cli.main import app
@@ -17,6 +18,7 @@ def contexts(command: Any, name: str, parent: Any = None) -> Iterator[Any]:
         yield from contexts(child, child_name, context)
 
 
+@pytest.mark.medium
 def test_help_of_every_command_is_rendered() -> None:
     rendered = []
     for context in contexts(get_command(app), "curve"):

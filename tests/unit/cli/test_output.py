@@ -164,6 +164,7 @@ def test_missing_etcd_binary_is_reported(
     assert not (tmp_path / "p").exists()
 
 
+@pytest.mark.medium
 def test_unreachable_cluster_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -174,6 +175,7 @@ def test_unreachable_cluster_is_reported(
     assert "no MDS answered" in err and "127.0.0.1:1" in err
 
 
+@pytest.mark.medium
 def test_command_groups_list_their_commands_in_help(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

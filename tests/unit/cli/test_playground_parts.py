@@ -61,6 +61,7 @@ def test_process_is_identified_by_pid_and_start_time(tmp_path: Path) -> None:
     assert not is_alive(known) and find_marked(mark) == []
 
 
+@pytest.mark.medium
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     mark = state.new_mark()
     stubborn = sleeper(tmp_path, mark, stubborn=True)

@@ -10,6 +10,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from curve_kubectl import main as plugin
 from curve_storage.startup.programs import server_packages
 from testkit.docs.documents import ROOT
@@ -68,6 +70,7 @@ def test_server_packages_are_those_of_the_extra_and_of_the_import_contract() -> 
     assert sorted(server_packages()) == sorted(extra) == sorted(contract["forbidden_modules"])
 
 
+@pytest.mark.medium
 def test_plugin_commands_run_until_they_find_the_cluster_unreachable(tmp_path: Path) -> None:
     (tmp_path / "kubectl").write_text(KUBECTL)
     (tmp_path / "kubectl").chmod(0o755)
@@ -79,6 +82,7 @@ def test_plugin_commands_run_until_they_find_the_cluster_unreachable(tmp_path: P
         assert status == 4 and ("#token=own" if name == "dashboard" else "Unable to connect") in output, name
 
 
+@pytest.mark.medium
 def test_curve_runs_client_commands_and_explains_the_others(tmp_path: Path) -> None:
     version, *others = run(tmp_path, "curve --version", "curve playground up --dir play", "curve fs fsck data")
     assert version[0] == 0

@@ -231,6 +231,7 @@ def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> N
     assert headers(log, 5) == [b"1", b"2", b"new", b"new"]
 
 
+@pytest.mark.medium
 def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Path) -> None:
     """The WAL must open cleanly with any mix of the old header, the erased header and a new one.
 

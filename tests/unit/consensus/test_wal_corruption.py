@@ -117,6 +117,7 @@ def check(work: Path, good: dict[int, Promise], what: str, *, named: bool) -> se
         log.close()
 
 
+@pytest.mark.medium
 def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrupt(
     original: Path, tmp_path: Path
 ) -> None:

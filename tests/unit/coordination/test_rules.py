@@ -15,6 +15,8 @@ from curve_storage.coordination.model import EtcdLease, KeyValue, TxnResult
 from curve_storage.errors import Corruption, InvalidArgument, NotLeader, Unavailable
 from curve_storage.startup.config import EtcdConfig, TlsFiles
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a/", b"a0"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")]

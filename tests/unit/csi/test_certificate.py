@@ -81,6 +81,7 @@ class Signer:
         return from_manifest(kind, {"status": {"certificate": self._given}})
 
 
+@pytest.mark.virtual_time
 async def test_node_renews_certificate_before_compromised_ca_is_removed(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     await signer.plugin.renew_if_needed()
@@ -94,6 +95,7 @@ async def test_node_renews_certificate_before_compromised_ca_is_removed(tmp_path
     assert tls.is_signed_by(signer.held, signer.authority) and signer.asked == 2
 
 
+@pytest.mark.virtual_time
 async def test_future_dated_certificate_does_not_replace_valid_one(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     signer.ahead = timedelta(days=200)

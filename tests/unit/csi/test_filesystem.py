@@ -25,6 +25,8 @@ from curve_storage.errors import (
 )
 from curve_storage.units import GiB, KiB, MiB, TiB
 
+pytestmark = pytest.mark.medium
+
 # mkfs.xfs requires at least 300 MiB.
 SIZE = 320 * MiB
 

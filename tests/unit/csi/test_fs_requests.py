@@ -25,6 +25,7 @@ Mode = csi.VolumeCapability.AccessMode
 CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
 
 
+@pytest.mark.medium
 @given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True))
 def test_volume_id_round_trips_for_any_name(name: str) -> None:
     made = volume_id.create(CLUSTER, "shared.1", name)

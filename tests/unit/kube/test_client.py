@@ -193,6 +193,7 @@ async def test_reads_creates_and_watches_map_http_status_to_same_error(
         await api.close()
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("method", ["POST", "PATCH"])
 @pytest.mark.parametrize("failure", ["disconnect", "silence", "error"])
 async def test_change_with_unknown_outcome_is_not_repeated(method: str, failure: str) -> None:

@@ -51,6 +51,7 @@ async def test_fence_tries_next_member_after_member_local_error(refusal: Excepti
     assert wire.asked == ["a:1", "b:1"]
 
 
+@pytest.mark.virtual_time
 async def test_fence_timeout_reports_token_rejection() -> None:
     refusal = Unauthenticated("the token has expired")
     wire = _Wire(dict.fromkeys(("a:1", "b:1", "c:1"), refusal))

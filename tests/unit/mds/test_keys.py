@@ -73,6 +73,7 @@ async def test_each_volume_has_its_own_key_which_is_stored_only_wrapped(pooled: 
     assert "k1" in str([each for each in samples if "curve_mds_encrypted_volumes" in str(each)])
 
 
+@pytest.mark.virtual_time
 async def test_old_key_is_needed_until_the_facts_have_the_new_one(pooled: MiniCluster) -> None:
     use_keys(pooled, "k1")
     await create(pooled)

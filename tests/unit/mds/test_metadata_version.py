@@ -85,6 +85,7 @@ async def test_outdated_etcd_backup_is_refused_until_newest_data_returns(pooled:
     assert pooled.term.namespace.find_volume("/a", 0).holder == NodeHolder("n1")
 
 
+@pytest.mark.virtual_time
 async def test_leader_reloads_when_newest_metadata_returns(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader's lease exists in both data sets, so swapping etcd's data does not end its term."""
     monkeypatch.setattr(term, "STAMP_INTERVAL", 0.01)

@@ -49,6 +49,7 @@ async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
         decode("state/mirror/1", encoded("state/mirror/2", body))
 
 
+@pytest.mark.medium
 def test_records_are_compatible_with_the_previous_build() -> None:
     old = previous_module("mds.state.records")
     server = ChunkServerRecord(id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", pool="p")

@@ -37,6 +37,7 @@ async def check_fills(cluster: SimulatedPool) -> None:
     await cluster.settle()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("first", "later", "zones"),
     [

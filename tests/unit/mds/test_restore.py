@@ -255,6 +255,7 @@ async def test_facts_move_to_another_copyset_only_if_no_home_answers(scene: Rest
     assert not any(each.facts for each in scene.copysets.values()) and not scene.term.context.tables.homes
 
 
+@pytest.mark.virtual_time
 async def test_change_that_no_copyset_records_is_refused_or_recorded_later(scene: RestoreHarness) -> None:
     backup = dict(scene.cluster.pairs)
     volume = (await scene.term.namespace.create_volume("/d/a", GiB, create_parents=True)).id
@@ -496,6 +497,7 @@ async def test_pool_that_was_recreated_after_the_backup_gets_its_name_back(scene
     assert names == {1: "default", old.id: f"deleted-{old.id}", new.id: "second"}
 
 
+@pytest.mark.virtual_time
 async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: RestoreHarness) -> None:
     cluster = scene.cluster
     backup = dict(scene.cluster.pairs)
@@ -546,6 +548,7 @@ async def start_disks(cluster: Cluster, *numbers: int) -> None:
     await cluster.beats(2)
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("disks", ["in the backup", "added later", "one reports a failure"])
 async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copyset(
     scene: RestoreHarness, disks: str
@@ -567,6 +570,7 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
     assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and scene.found == []
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("pool", ["in the backup", "added later"])
 async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a_running_one(
     scene: RestoreHarness, pool: str
@@ -743,6 +747,7 @@ def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
     assert tables.findings["filesystem_found", 3].partitions == ((2, 5),)
 
 
+@pytest.mark.virtual_time
 async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: RestoreHarness) -> None:
     cluster = scene.cluster
     leading = asyncio.Event()

@@ -195,6 +195,7 @@ def wanted(picture: ClusterView) -> list[list[Step]]:
     ]
 
 
+@pytest.mark.medium
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("seed", "zones", "per_zone", "replicas"), [(1, 6, 50, 6), (2, 12, 10, 9), (3, 9, 8, 20)])
 async def test_schedulers_converge_from_degraded_large_cluster(
@@ -250,6 +251,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
         assert cluster.held.get(number, set()) == {k for k, (_, members) in cluster.groups.items() if number in members}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(6))
 async def test_indexes_match_full_scan(seed: int) -> None:
     cluster, *_ = await scrambled(seed, 6, 10, 12)

@@ -167,6 +167,7 @@ async def test_purged_volume_keeps_its_chunks_until_its_last_snapshot_goes(poole
     assert await term.garbage_collector.run_once() == 1
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("node", ["own", "other"])
 async def test_only_the_attached_node_sees_and_confirms_a_flush(
     pooled: MiniCluster, volume: int, node: str, monkeypatch: Any

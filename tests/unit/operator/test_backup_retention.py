@@ -15,6 +15,8 @@ from tests.support.chart_objects import rendered
 from tests.support.kube_objects import decoded
 from tests.support.service_account import without_tls
 
+pytestmark = pytest.mark.medium
+
 LABEL = ("PATCH", "snapcontent-uid1")
 DELETE = ("DELETE", "night1")
 

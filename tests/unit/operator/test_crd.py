@@ -16,6 +16,7 @@ from tests.support.cluster_edits import EDITS
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("path", sorted(crds.files()), ids=str)
 def test_generated_files_are_current(path: Path) -> None:
     assert (ROOT / path).read_text() == crds.files()[path], "run `make crds` and commit what it writes"

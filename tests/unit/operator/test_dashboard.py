@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from cryptography import x509
 
 from curve_operator.controllers.cluster.deletion import running_pods
@@ -68,6 +69,7 @@ def test_wiping_does_not_wait_for_the_pod_of_the_dashboard(world: Any) -> None:
     assert not running_pods(world.observed())
 
 
+@pytest.mark.medium
 def test_ingress_uses_tls_even_if_no_secret_is_named() -> None:
     values = {"spec": {"dashboard": {"enabled": True}}, "dashboardIngress": {"host": "curve.example.com"}}
     (ingress,) = [each for each in rendered("curve", "storage", {"cluster": values}) if each["kind"] == "Ingress"]

@@ -266,6 +266,7 @@ def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None
     assert "new" not in world.objects["ConfigMap", "demo-etcd"]["data"].values()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(8))
 def test_random_faults_and_operator_crashes_lose_neither_quorum_nor_data(start: Any, seed: int) -> None:
     """The simulated etcd fails on any unsafe step. Faults never destroy the data of a majority."""

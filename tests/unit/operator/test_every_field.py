@@ -94,6 +94,7 @@ def test_sample_spec_is_valid_and_covers_nested_fields() -> None:
     ClusterSpec.model_validate(FULL)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("external", [True, False])
 def test_cluster_renders_with_any_optional_field_omitted(make_world: Any, external: bool) -> None:
     full = FULL if external else without(FULL, ("etcd", "endpoints"))
@@ -105,6 +106,7 @@ def test_cluster_renders_with_any_optional_field_omitted(make_world: Any, extern
                 raise AssertionError(f"without spec.{'.'.join(path)}") from error
 
 
+@pytest.mark.medium
 def test_cluster_renders_with_any_single_field_set(make_world: Any) -> None:
     for path in FIELDS:
         try:

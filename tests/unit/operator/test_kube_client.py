@@ -89,6 +89,7 @@ async def test_watch_yields_the_events_until_an_error(kube: KubeClient) -> None:
         await anext(events)
 
 
+@pytest.mark.virtual_time
 async def test_read_gives_up_on_a_silent_server_sooner_than_a_list_or_a_change(
     kube: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,14 +42,14 @@ import curve_kubectl.main
 print(*sys.modules)
 """
 PORTABLE = (
-    "backup_series",
     "cli",
+    "crypto.keyring",
     "diagnosis",
     "errors",
-    "health_codes",
-    "keyring",
-    "pool_names",
-    "programs",
+    "model",
+    "proto.mds_pb2",
+    "rpc.holder_messages",
+    "startup.programs",
     "system.atomic_file",
     "system.headroom",
     "system.kernel",
@@ -62,7 +62,8 @@ PORTABLE = (
 def test_plugin_imports_nothing_that_needs_linux() -> None:
     modules = subprocess.check_output([sys.executable, "-c", AS_ON_MACOS], text=True).split()
     ours = {name.removeprefix("curve_storage.") for name in modules if name.startswith("curve_storage.")}
-    assert {name for name in ours if not name.startswith(PORTABLE)} <= {"system", "telemetry"}
+    packages = {"crypto", "proto", "rpc", "startup", "system", "telemetry"}
+    assert {name for name in ours if not name.startswith(PORTABLE)} <= packages
 
 
 @pytest.mark.parametrize(

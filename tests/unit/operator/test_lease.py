@@ -136,6 +136,7 @@ async def test_renewal_keeps_the_fields_that_curve_does_not_read() -> None:
     assert (api.object["metadata"]["annotations"], api.object["spec"]["strategy"]) == ({"a": "b"}, "Other")
 
 
+@pytest.mark.virtual_time
 async def test_operator_becomes_leader_if_a_write_takes_longer_than_the_read_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,8 @@ from curve_operator import names
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
+pytestmark = pytest.mark.medium
+
 Manifest = dict[str, Any]
 # Some ports deliberately equal the default of another port, so that a hard-coded default fails the test.
 SPEC = {

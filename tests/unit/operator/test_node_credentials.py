@@ -23,6 +23,7 @@ def test_secret_that_nodes_mount_has_only_the_ca_certificates(world: Any) -> Non
     assert secret_value(secret, "ca.crt") == secret_value(world.objects["Secret", "demo-admin-tls"], "ca.crt")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("off", ["csi.drivers.block=false", "csi.drivers.fs=false", "csi.logLevel=info"])
 def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
     found = templates(off)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
@@ -44,6 +46,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
     }
 
 
+@pytest.mark.medium
 def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"nodeSelector": {}, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {

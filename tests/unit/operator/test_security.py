@@ -181,6 +181,7 @@ def test_each_role_certificate_has_expected_subject_alternative_names(world: Any
     assert list(sans) == [x509.UniformResourceIdentifier("curve:administrator")]
 
 
+@pytest.mark.medium
 def test_ten_years_of_reconciles_renew_all_certificates_in_time(make_world: Any) -> None:
     world = make_world({"storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]}})
     for _ in range(150):

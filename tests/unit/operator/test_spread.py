@@ -18,6 +18,8 @@ from curve_operator.model.placement import ZONE_LABEL, Node
 from tests.unit.operator.conftest import World
 from tests.unit.operator.simulated_cluster import SimulatedCluster, TiB
 
+pytestmark = pytest.mark.medium
+
 
 def directories(count: int) -> list[dict[str, str]]:
     return [{"path": f"/d{number}"} for number in range(count)]

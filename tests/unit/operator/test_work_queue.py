@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import pytest
+
 from curve_operator.kube.work_queue import STUCK_AFTER_SECONDS, ReconcileResult, WorkQueue
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Unavailable
@@ -54,6 +56,7 @@ async def test_reconcile_runs_periodically_without_events() -> None:
     await workers.close()
 
 
+@pytest.mark.virtual_time
 async def test_failed_reconcile_is_retried_and_does_not_block_other_clusters() -> None:
     seen: list[str] = []
 

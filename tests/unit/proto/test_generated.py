@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 REPOSITORY = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.medium
 def test_generated_modules_are_current(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; from curve_storage.proto.generate import generate;"

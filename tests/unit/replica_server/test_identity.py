@@ -58,6 +58,7 @@ def test_corrupt_disk_identity_is_rejected(tmp_path: Path) -> None:
         identity.load(tmp_path)
 
 
+@pytest.mark.medium
 def test_any_flipped_bit_of_the_identity_is_repaired_from_its_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

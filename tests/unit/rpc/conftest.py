@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,10 @@ HERE = Path(__file__).parent
 
 
 @pytest.fixture
-def event_loop_policy() -> uvloop.EventLoopPolicy:
+def event_loop_policy(request: pytest.FixtureRequest) -> asyncio.AbstractEventLoopPolicy:
+    # uvloop has its own clock, which cannot be replaced.
+    if request.node.get_closest_marker("virtual_time"):
+        return asyncio.DefaultEventLoopPolicy()
     return uvloop.EventLoopPolicy()
 
 

@@ -156,6 +156,7 @@ async def test_client_fails_over_when_the_mds_leader_dies(two: tuple[FakeMds, Fa
     await client.close()
 
 
+@pytest.mark.virtual_time
 async def test_call_fails_without_a_leader_or_a_reachable_mds(two: tuple[FakeMds, FakeMds]) -> None:
     for server in two:
         server.is_leader = False
@@ -194,6 +195,7 @@ async def test_client_connects_over_a_unix_socket(tmp_path: Path) -> None:
         await mds.server.stop(None)
 
 
+@pytest.mark.virtual_time
 async def test_mutual_tls_works_across_certificate_rotation(tmp_path: Path) -> None:
     old, new = Authority("old"), Authority("new")
     server_files = old.issue(tmp_path / "server", "mds")
@@ -242,6 +244,7 @@ async def test_loaded_certificates_stay_in_use_when_their_files_are_deleted(tmp_
         await asyncio.gather(client.close(), late.close(), *(each.server.stop(None) for each in servers))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("of", ["mds", "etcd"])
 async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str) -> None:
     """This includes idle channels, such as one to an MDS that is not the leader."""
@@ -287,6 +290,7 @@ async def test_request_id_of_the_context_is_passed_on(two: tuple[FakeMds, FakeMd
     await client.close()
 
 
+@pytest.mark.medium
 async def test_long_calls_are_not_cut_by_keepalive(two: tuple[FakeMds, FakeMds]) -> None:
     client = MdsClient([two[0].address])
     started = time.monotonic()

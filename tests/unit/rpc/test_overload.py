@@ -56,6 +56,7 @@ async def two() -> AsyncIterator[list[Mds]]:
         await each.server.stop(None)
 
 
+@pytest.mark.medium
 async def test_server_reports_the_time_for_which_calls_queue_up(two: list[Mds]) -> None:
     mds = two[0]
     client = MdsClient([two[0].address])

@@ -7,6 +7,8 @@ import itertools
 import time
 from typing import Any
 
+import pytest
+
 from curve_storage.aio.pacing import batches
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
@@ -18,6 +20,7 @@ class Mds(mds_pb2_grpc.NamespaceServicer):
         return mds_pb2.RefreshSessionReply()
 
 
+@pytest.mark.medium
 async def test_calls_are_served_faster_than_one_event_for_each_step() -> None:
     server = create_server()
     mds_pb2_grpc.add_NamespaceServicer_to_server(Mds(), server)

@@ -59,6 +59,7 @@ async def wait_until_closed(connection: socket.socket) -> None:
             pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("host", "source", "hello"),
     [("127.0.0.1", "127.0.0.2", False), ("0.0.0.0", "127.0.0.1", True)],

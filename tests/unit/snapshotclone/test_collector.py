@@ -76,6 +76,7 @@ async def test_deletion_can_be_undone_between_the_passes() -> None:
     assert await service.restores_to(backup, volume.pieces())
 
 
+@pytest.mark.virtual_time
 async def test_deposed_instance_does_not_repeat_the_write_of_an_index() -> None:
     service = Service()
     volume = Volume()

@@ -176,6 +176,7 @@ def run(seed: int) -> Counter[type]:
     return actions
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 3000), marks=pytest.mark.slow)])
 @pytest.mark.timeout(600)
 def test_sites_keep_a_common_point_and_every_write(seeds: range) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import asyncio, time
 import obstore.store
@@ -24,6 +26,7 @@ SlowLoop().run_until_complete(upload())
 """
 
 
+@pytest.mark.medium
 def test_exit_waits_for_the_thread_that_completed_the_last_s3_request() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (0, "the library's thread has returned\n"), done.stderr

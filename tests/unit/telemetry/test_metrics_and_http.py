@@ -63,6 +63,7 @@ async def test_http_endpoint_serves_metrics_and_health() -> None:
         await endpoint.stop()
 
 
+@pytest.mark.virtual_time
 async def test_metrics_page_is_rendered_once_for_many_requests() -> None:
     made = 0
 
@@ -160,6 +161,7 @@ async def test_request_contexts_do_not_mix() -> None:
     assert len(found) == 15 and all(line["request_id"] == line["of"] for line in found)
 
 
+@pytest.mark.virtual_time
 async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_others() -> None:
     """Pages are rendered on the event loop that serves disk I/O, and anyone may request them."""
     endpoint = HttpEndpoint("127.0.0.1", 0, CollectorRegistry(), lambda: None, lambda: None)
@@ -189,6 +191,7 @@ async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_oth
         await endpoint.stop()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2"], ids=["same address", "other address"])
 @pytest.mark.parametrize("sent", [b"", b"GET /metrics HTTP/1.1\r\n\r\n"], ids=["idle", "scraping"])
 async def test_probe_is_answered_however_many_connections_others_hold(source: str, sent: bytes) -> None:

@@ -14,6 +14,8 @@ from curve_storage.proto import mds_pb2
 from tests.support import builds
 from tests.support.builds import Build, next_level_build, previous_build, previous_module
 
+pytestmark = pytest.mark.medium
+
 
 def run(build: Build, script: str) -> list[str]:
     return subprocess.check_output([sys.executable, "-c", script], env=build.environment, text=True).splitlines()

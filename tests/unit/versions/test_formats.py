@@ -26,6 +26,8 @@ from curve_storage.replica_server.disk import identity
 from curve_storage.replica_server.disk.identity import DiskIdentity
 from tests.support.builds import previous_module
 
+pytestmark = pytest.mark.medium
+
 KiB = 1024
 GROUP = 5
 OTHER = 6

@@ -23,6 +23,8 @@ from curve_storage.volumehost.ipc.messages import (
 )
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
+pytestmark = pytest.mark.medium
+
 TIMEOUT = 0.3
 # This program burns the given CPU seconds before its second reply, at the lowest priority if less than one.
 ANSWERS = """

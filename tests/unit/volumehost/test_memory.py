@@ -42,6 +42,7 @@ def test_memory_of_a_process_grows_with_its_allocations() -> None:
     assert sizes[1] - sizes[0] == pytest.approx(64 * MiB, rel=0.1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", ["volume_process", "filesystem_process", "main"])
 def test_programs_on_every_node_do_not_load_the_console_library(program: str) -> None:
     module = f"curve_storage.volumehost.{program}"

@@ -39,6 +39,7 @@ def test_unknown_state_fields_are_preserved_on_save(tmp_path: Path) -> None:
     assert (body["snapshot"], body["size"]) == (4, 2 << 30) and "newer" not in body
 
 
+@pytest.mark.medium
 def test_previous_build_can_read_state_file(tmp_path: Path) -> None:
     StateStore(tmp_path).save(STATE)
     old = previous_module("volumehost.state").StateStore(tmp_path).load(7)

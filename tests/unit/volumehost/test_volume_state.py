@@ -77,6 +77,7 @@ def test_corrupt_state_error_names_the_file(tmp_path: Path, data: bytes) -> None
     assert raised.value.where.endswith("7/state.json") and raised.value.todo
 
 
+@pytest.mark.medium
 def test_state_file_with_any_flipped_bit_is_repaired_from_its_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

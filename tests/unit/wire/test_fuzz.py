@@ -156,6 +156,7 @@ def resident() -> int:
         return int(file.read().split()[1]) * resource.getpagesize()
 
 
+@pytest.mark.medium
 def test_server_survives_malformed_streams() -> None:
     print(f"CURVE_FUZZ_SEED={SEED}")
     uvloop.run(_malformed_streams())
@@ -208,6 +209,7 @@ async def _malformed_streams() -> None:
     await server.stop()
 
 
+@pytest.mark.medium
 def test_client_survives_malformed_replies() -> None:
     """Every pending call must be completed by the time the connection is lost, whatever the server sent."""
     print(f"CURVE_FUZZ_SEED={SEED}")

@@ -277,6 +277,7 @@ async def test_frames_around_the_size_of_the_receive_buffer_are_delivered(payloa
     assert received == sent
 
 
+@pytest.mark.medium
 async def test_server_applies_backpressure_to_a_client_that_does_not_read() -> None:
     served = 0
     data = bytes(MiB)
@@ -379,6 +380,7 @@ async def test_connection_over_the_limit_is_rejected_with_an_error() -> None:
     await server.stop()
 
 
+@pytest.mark.virtual_time
 async def test_server_closes_a_connection_that_stalls_in_the_middle_of_a_frame() -> None:
     server = Server(verifier=None, stall_timeout=0.5)
     server.handle(WRITE, lambda request: request.reply(), scope="any")

@@ -152,6 +152,7 @@ async def test_token_rejected_during_clock_skew_is_accepted_afterwards(wrong_at_
         await pool.close()
 
 
+@pytest.mark.virtual_time
 async def test_connection_without_a_timely_handshake_is_closed() -> None:
     async with guarded(TokenVerifier(Keyring.generate()), hello_timeout=0.1) as (server, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -117,6 +117,7 @@ async def test_server_stops_serving_a_client_that_does_not_read_and_copies_no_re
     writer.close()
 
 
+@pytest.mark.medium
 async def test_many_connections_cannot_multiply_the_memory_for_replies(site: Site) -> None:
     def read(request: Request) -> None:
         request.reserve_reply(4 * MiB)
@@ -138,6 +139,7 @@ async def test_many_connections_cannot_multiply_the_memory_for_replies(site: Sit
     await call
 
 
+@pytest.mark.medium
 async def test_connections_with_unread_replies_give_way_to_another_client(site: Site) -> None:
     def read(request: Request) -> None:
         request.reserve_reply(MiB)

@@ -289,6 +289,7 @@ async def test_chunk_without_data_keeps_its_volume_owner(tmp_path: Path, parts: 
     assert group.mine.owner(3) == 5
 
 
+@pytest.mark.medium
 async def test_full_replica_installs_snapshot_after_long_outage(tmp_path: Path, parts: SimpleNamespace) -> None:
     """Its log is too old, it has no free file, and what it had left to the others may stay there."""
     group = Group(tmp_path, parts, files=2)
@@ -362,6 +363,7 @@ async def test_incomplete_snapshot_from_full_disk_does_not_roll_back_chunks(
     assert opened.read_blocking(0, 2 * BLOCK_SIZE) == block(33) + block(13)
 
 
+@pytest.mark.virtual_time
 async def test_snapshot_between_two_full_disks_completes(tmp_path: Path, parts: SimpleNamespace) -> None:
     """The sender has deferred writes for more chunks than the receiver has free files."""
     group = Group(tmp_path, parts, files=2)

@@ -180,6 +180,7 @@ async def test_a_joining_replica_is_not_its_own_voter(node: HeartbeatHarness) ->
     assert node.host.memberships[GROUP] == Membership(voters=(1, 2, 4), epoch=9)
 
 
+@pytest.mark.virtual_time
 async def test_changes_are_reported_at_once_and_in_full_after_a_failure(node: HeartbeatHarness) -> None:
     await node.beat(order(Order.CREATE, members=[3], epoch=1))
     await node.beat()

@@ -45,6 +45,7 @@ def refuse_once(monkeypatch: pytest.MonkeyPatch, pattern: str) -> list[Path]:
     return refused
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("name", ["*.ready/chunk_*", "*.old", "?" * 16, "trash/*"])
 async def test_ready_snapshot_waits_for_space_to_finish_install(
     name: str, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch

@@ -47,6 +47,7 @@ def test_starts_on_full_disk_with_corrupt_identity_file(tmp_path: Path, monkeypa
     assert identity.load(tmp_path) == first
 
 
+@pytest.mark.virtual_time
 async def test_starts_on_full_disk_with_damaged_replica(
     disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,6 +61,7 @@ async def test_starts_on_full_disk_with_damaged_replica(
     assert disk.pool.free == disk.pool.status().total == 7
 
 
+@pytest.mark.virtual_time
 async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
     disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +76,7 @@ async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
     assert list(disk.copysets.by_group) == [2] and list(disk.copysets.damaged) == [1]
 
 
+@pytest.mark.virtual_time
 async def test_starts_on_full_disk_with_ready_snapshot(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

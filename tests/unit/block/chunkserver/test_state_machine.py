@@ -325,6 +325,7 @@ class Model:
 SPAN = 24
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(30))
 async def test_any_crash_is_repaired_by_replay(
     seed: int, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch

@@ -18,6 +18,8 @@ from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, GiB, KiB, MiB
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.unit.block.client.fake_cluster import FakeCluster, Fault, fail_first, once_per_seq, opened, until
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_written_data_reads_back_and_requests_stay_inside_chunks(fake: FakeCluster) -> None:
     volume = await opened(fake)

@@ -85,6 +85,7 @@ async def test_request_is_reencoded_for_each_retry(parts: SimpleNamespace) -> No
         await parts.calls.call(KIND, GROUP, pack, b"", length=ANY_LENGTH)
 
 
+@pytest.mark.virtual_time
 async def test_stall_reason_names_the_service_type(parts: SimpleNamespace) -> None:
     silent = Server(verifier=None)
     silent.handle(KIND, lambda _request: None, scope="any")

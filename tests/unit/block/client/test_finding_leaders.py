@@ -15,6 +15,8 @@ from curve_storage.wire.channel import _CONNECT_TIMEOUT
 from curve_storage.wire.token import Keyring, TokenVerifier
 from tests.unit.block.client.fake_cluster import FakeCluster, Fault, fail_first, once_per_seq, opened, until
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_redirects_are_followed(fake: FakeCluster) -> None:
     fake.lead(3)

@@ -195,6 +195,7 @@ def test_missing_or_wrong_configuration_says_what_to_do(tmp_path: Path) -> None:
         load_client_config(wrong)
 
 
+@pytest.mark.virtual_time
 async def test_every_attempt_to_open_is_numbered() -> None:
     """The MDS uses the attempt number to reject a request that arrives after its successor."""
     seen: list[tuple[int, int]] = []

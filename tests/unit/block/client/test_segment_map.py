@@ -53,6 +53,7 @@ def test_segments_evicted_from_unpacked_cache_are_still_readable() -> None:
     assert first is segments.get(7), "used lately: no unpacking for each request"
 
 
+@pytest.mark.medium
 def test_memory_of_a_large_volume() -> None:
     segments = SegmentMap(ManualClock(), exclusive=True)
     rng = random.Random(1)

@@ -163,6 +163,7 @@ async def test_fast_path_declines_unaligned_large_or_unallocated_requests(fake: 
     await volume.close()
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("fault", [Fault.NOT_LEADER, Fault.LOSE_REPLY, Fault.BREAK, errors.Overloaded("busy")])
 async def test_failed_batch_is_retried_individually_exactly_once(
     fake: FakeCluster, fault: Fault | errors.CurveError, monkeypatch: pytest.MonkeyPatch
@@ -186,6 +187,7 @@ async def test_failed_batch_is_retried_individually_exactly_once(
     await volume.close()
 
 
+@pytest.mark.virtual_time
 async def test_batched_writes_follow_leader_change(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)

@@ -81,6 +81,7 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
     await mount.flush()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(world: Any, seed: int) -> None:
     rng = random.Random(seed)
@@ -418,6 +419,7 @@ async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
         assert await world.mount(2).files.read(world.node, number * OBJECT_SIZE, len(part), 0) == part
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", (7, 38))
 async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
     world: Any, monkeypatch: pytest.MonkeyPatch, seed: int

@@ -548,6 +548,7 @@ async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
     return one, other, file
 
 
+@pytest.mark.virtual_time
 async def test_restarted_data_process_waits_for_lease_of_dead_mount_to_expire(mount: Mount, world: Any) -> None:
     """It sends no heartbeats before it serves, and only commands advance the partition's clock."""
     one, other, file = await _overtaken(mount, world)

@@ -62,6 +62,7 @@ async def _described(client: Client, node: int) -> Any:
     return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(6))
 async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount, seed: int) -> None:
     """With even seeds another mount makes every tenth change. The cooldown after a lease recall is disabled."""

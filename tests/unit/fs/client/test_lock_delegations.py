@@ -109,6 +109,7 @@ async def test_other_mount_waits_for_the_delegation_and_then_sees_its_locks(worl
         assert not any(isinstance(command, DelegateLocks) for command in each.sent)
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("is_flock", [False, True])
 async def test_non_blocking_calls_do_not_wait_for_a_failed_node(world: Any, busy: Locker, is_flock: bool) -> None:
     other = Locker(world, 2)

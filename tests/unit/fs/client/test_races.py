@@ -222,6 +222,7 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
     assert await other.read() == b"x" * 2 * INLINE_LIMIT
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("files", [1, 30])
 async def test_waiters_for_locks_share_a_limited_rate_of_checks(
     world: Any, files: int, monkeypatch: pytest.MonkeyPatch

@@ -164,6 +164,7 @@ async def test_server_with_a_private_ca_is_trusted_only_with_its_bundle(server: 
     assert server.requests == ["PUT /b/p/x"]
 
 
+@pytest.mark.medium
 async def test_silent_server_is_reported_as_a_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         store = store_at(silent.getsockname()[1], timeout="1")

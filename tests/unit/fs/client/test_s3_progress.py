@@ -94,6 +94,7 @@ def link(server: Server) -> Iterator[Link]:
         thread.join()
 
 
+@pytest.mark.medium
 async def test_slow_uploads_outlast_the_timeout_and_get_their_replies(server: Server, link: Link) -> None:
     server.refusals["PUT /b/p/refused"] = 403, "QuotaExceeded"
     store = store_at(link.port, timeout=str(TIMEOUT))
@@ -106,6 +107,7 @@ async def test_slow_uploads_outlast_the_timeout_and_get_their_replies(server: Se
     assert sorted(server.requests) == ["PUT /b/p/refused", "PUT /b/p/stored"]
 
 
+@pytest.mark.medium
 async def test_stall_is_detected_one_timeout_after_the_last_progress(link: Link) -> None:
     # The bound must exclude a second timeout, so only a long one leaves room for a busy machine.
     link.stall_after = 384 * KiB
@@ -115,6 +117,7 @@ async def test_stall_is_detected_one_timeout_after_the_last_progress(link: Link)
     assert timeout - 0.5 < time.monotonic() - link.stalled_at < 1.65 * timeout
 
 
+@pytest.mark.medium
 async def test_later_uploads_do_not_hide_a_stalled_one(link: Link) -> None:
     link.stall_after = 1
     link.rate = MiB

@@ -154,6 +154,7 @@ async def test_read_survives_the_cancellation_of_the_read_ahead_that_it_awaits(o
     assert await reading == b"xxx"
 
 
+@pytest.mark.virtual_time
 async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(
     one: Process, other: Process, store: Store
 ) -> None:
@@ -184,6 +185,7 @@ async def test_close_of_large_file_waits_for_upload(one: Process, store: Store) 
     await closing
 
 
+@pytest.mark.virtual_time
 async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, store: Store) -> None:
     work = await one.begin()
     closed = []
@@ -202,6 +204,7 @@ async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, sto
     await writing
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("how", ["full", "away"])
 async def test_failed_small_file_upload_falls_back_to_inline_data(
     one: Process, other: Process, store: Store, how: str, monkeypatch: pytest.MonkeyPatch

@@ -122,6 +122,8 @@ async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> Non
     assert await other.get(NAME, 0, 2) == b"01"
 
 
+@pytest.mark.medium
+@pytest.mark.virtual_time
 async def test_server_survives_garbage_collection_of_closed_connections(rig: Rig) -> None:
     """In the compiled build, a weak reference to a closed connection used to crash the process."""
     for session in range(6, 26):
@@ -173,6 +175,7 @@ async def test_object_corrupted_in_transit_is_not_stored(rig: Rig) -> None:
     assert (rig.data / "1" / NAME).read_bytes() == b"0123456789"
 
 
+@pytest.mark.virtual_time
 async def test_client_resolves_name_again_after_timeout(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = ["127.0.0.2"]
     resolve = socket.getaddrinfo
@@ -252,6 +255,7 @@ async def test_slow_reader_uses_bounded_memory_and_does_not_block_others(rig: Ri
             await server.stop()
 
 
+@pytest.mark.medium
 async def test_client_that_never_reads_replies_is_disconnected(rig: Rig) -> None:
     """Otherwise two hung machines would permanently limit all other clients to the minimum buffer size."""
     await rig.store(5).put(NAME, bytes(4 * MiB))

@@ -333,6 +333,7 @@ async def test_open_needs_four_reads_regardless_of_object_count() -> None:
     assert len(await directory.listing(f"{499:0140}")) == 1000
 
 
+@pytest.mark.medium
 async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are read while others are being written back, and transactions are restarted."""
     monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 40)
