@@ -102,7 +102,9 @@ def deletable(earlier: Marks, now: Marks, *, is_own: bool) -> set[str]:
     another cluster (`is_own` is false), its running backups are unknown, so nothing is deleted if its objects have
     changed between the passes.
     """
-    return set(earlier.unused).intersection(now.unused) if is_own or earlier.fingerprint == now.fingerprint else set()
+    if not is_own and earlier.fingerprint != now.fingerprint:
+        return set()
+    return set(earlier.unused).intersection(now.unused)
 
 
 @dataclass
@@ -111,6 +113,7 @@ class _Usage:
 
     Attributes:
         backups: When each readable backup was taken, by its ID.
+        clusters: The IDs of the clusters that have made them.
         indexes: The packs and keys of all readable backups, merged separately for encrypted and for plain ones.
         unreadable: Why the list of packs may be incomplete.
     """
@@ -197,12 +200,15 @@ class Collector:
         )
 
     async def _visit(self, series: str, objects: dict[str, int], state: CollectorState, cluster_id: str) -> None:
+        """Delete what one series no longer uses, and verify a share of its packs."""
+        # A backup may finish or start while the indexes are read, so running ones are listed before and after that.
         running = self._list_running(series)
         usage = await self._read_usage(series, backups_among(series, objects).union(running))
         running |= self._list_running(series)
         failure = usage.unreadable
         # Only its parent's index tells which packs a running backup shares.
-        if failure is None and all(usage.backups.keys() >= set(task.parents) for task in running.values()):
+        has_all_parents = all(parent in usage.backups for task in running.values() for parent in task.parents)
+        if failure is None and has_all_parents:
             try:
                 await self._collect(series, objects, state, usage, running, is_own=cluster_id in usage.clusters)
             except CurveError as error:
@@ -237,16 +243,17 @@ class Collector:
             try:
                 usage.add(await self._repository.read_index(backup_id))
             except NotFound as error:
+                # An index that is still listed has not been deleted, so the store may be wrong about it.
                 if backup_id in listed and backup_id in await self._repository.list_ids(series):
                     usage.unreadable = error
             except UNREADABLE as error:
                 usage.unreadable = error
         # A volume whose backups all fail must get its space back too.
         for backup_id in sorted(begun):
-            if not (usage.clusters or usage.unreadable) and (
-                partial := await self._repository.read_checkpoint(backup_id)
-            ):
-                usage.clusters.add(partial.header.cluster_id)
+            if usage.clusters or usage.unreadable:
+                break
+            if checkpoint := await self._repository.read_checkpoint(backup_id):
+                usage.clusters.add(checkpoint.header.cluster_id)
         return usage
 
     async def _collect(
@@ -259,16 +266,20 @@ class Collector:
         *,
         is_own: bool,
     ) -> None:
-        own_marks = MARKS + state.previous, MARKS + state.current
+        """Delete the objects that the previous pass found unused too, and mark the other unused ones for the next."""
+        own_marks = [MARKS + state.previous, MARKS + state.current]
         used = {*map(checkpoint_name, usage.backups), *own_marks}
         for index in usage.indexes.values():
             used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
         for backup_id in running:
             used |= {name async for name in cooperatively(objects) if is_written_by(name, backup_id)}
+        # The marker of a damaged pack stays for as long as that pack is used.
         unused = [name async for name in cooperatively(objects) if name.removeprefix(DAMAGED) not in used]
         now = Marks(unused, await _fingerprint(objects))
         earlier = await self._read_marks(series, state.previous, objects)
-        if garbage := deletable(earlier, now, is_own=is_own) if earlier else set():
+        garbage = deletable(earlier, now, is_own=is_own) if earlier else set()
+        if garbage:
+            # A deposed instance does not know the backups that are running now.
             await self._context.table.confirm_leadership()
             await self._repository.delete_objects(series, sorted(garbage))
             _deleted.inc(sum(objects[name] for name in garbage))
@@ -291,6 +302,7 @@ class Collector:
         return self._unwritten.get((pass_id, series))
 
     def _verified_share(self, state: CollectorState) -> float:
+        """Return the share of all packs that one pass verifies."""
         limit = self._context.config.verified_bytes_per_day
         return min(1 / MIN_VERIFICATION_PASSES, limit / max(1, state.stored_bytes))
 
@@ -308,7 +320,9 @@ class Collector:
         damaged = set()
         async for pack, length in cooperatively(index.packs.items()):
             place = int.from_bytes(hashlib.sha256(pack).digest()[:6]) / (1 << 48)
-            if pack in suspect or (place - state.position) % 1 < share:
+            # The hashes lie on a circle, of which each pass verifies the next arc.
+            is_due = (place - state.position) % 1 < share
+            if is_due or pack in suspect:
                 await asyncio.sleep(context.rate_limit.take(length, context.clock.monotonic()))
                 if not await self._repository.verify_pack(index, pack):
                     damaged.add(pack)
@@ -328,6 +342,7 @@ class Collector:
 
 
 async def _fingerprint(objects: Mapping[str, int]) -> bytes:
+    """Return a hash, in any order, of the names and sizes of all objects except those that the collector writes."""
     total = 0
     async for name, size in cooperatively(objects.items()):
         if not name.startswith((MARKS, DAMAGED)):

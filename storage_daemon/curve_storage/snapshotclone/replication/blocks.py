@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from curve_storage.aio.pacing import pause
 from curve_storage.aio.tasks import gather_or_cancel
@@ -20,14 +21,32 @@ _CONCURRENT_READS = 8
 _CONCURRENT_WRITES = 64
 
 
+class Range(NamedTuple):
+    """A range of a volume, in bytes."""
+
+    offset: int
+    length: int
+
+    @property
+    def end(self) -> int:
+        return self.offset + self.length
+
+
+class _ChangedRange(NamedTuple):
+    """A range that has changed. If the snapshot has no data in it, it was discarded."""
+
+    range: Range
+    has_data: bool
+
+
 @dataclass
 class Batch:
-    """The changes from `start` to `end` of a volume, as (offset, length) ranges. `size` is the total of `written`."""
+    """The changes from `start` to `end` of a volume. `size` is the total length of `written`."""
 
     start: int
     end: int
-    written: list[tuple[int, int]] = field(default_factory=list)
-    discarded: list[tuple[int, int]] = field(default_factory=list)
+    written: list[Range] = field(default_factory=list)
+    discarded: list[Range] = field(default_factory=list)
     size: int = 0
 
 
@@ -40,19 +59,33 @@ async def divide(
     """
     batch = Batch(start, reader.size)
     async for change, with_data in _find_data(reader, changes):
-        skipped = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
-        changed = change.bitmap >> skipped << skipped
-        written = changed & with_data
-        ranges = [(offset, length, 0) for offset, length in replace(change, bitmap=changed ^ written).extents()]
-        for extent in replace(change, bitmap=written).extents():
-            ranges += [(offset, length, length) for offset, length in split_range(*extent, MiB)]
-        for offset, length, size in sorted(ranges):
-            if batch.size + size > BATCH_BYTES or len(batch.written) + len(batch.discarded) == MAX_EXTENTS:
-                yield replace(batch, end=offset)
-                batch = Batch(offset, reader.size)
-            (batch.written if size else batch.discarded).append((offset, length))
-            batch.size += size
+        for changed, has_data in _list_ranges(change, with_data, start):
+            data_bytes = changed.length if has_data else 0
+            if batch.size + data_bytes > BATCH_BYTES or len(batch.written) + len(batch.discarded) == MAX_EXTENTS:
+                # Each batch starts where the previous one ends, so that together they cover the volume.
+                yield replace(batch, end=changed.offset)
+                batch = Batch(changed.offset, reader.size)
+            if has_data:
+                batch.written.append(changed)
+            else:
+                batch.discarded.append(changed)
+            batch.size += data_bytes
     yield batch
+
+
+def _list_ranges(change: ChunkChange, with_data: int, start: int) -> list[_ChangedRange]:
+    """Return the changed ranges of a chunk from the volume's offset `start` on, in order.
+
+    `with_data` is the bitmap of the chunk's blocks that have data. Ranges with data are cut so that any fits a batch.
+    """
+    skipped_blocks = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
+    changed = (change.bitmap >> skipped_blocks) << skipped_blocks
+    discarded = replace(change, bitmap=changed & ~with_data)
+    written = replace(change, bitmap=changed & with_data)
+    ranges = [_ChangedRange(Range(offset, length), has_data=False) for offset, length in discarded.extents()]
+    for offset, length in written.extents():
+        ranges += [_ChangedRange(Range(*part), has_data=True) for part in split_range(offset, length, MiB)]
+    return sorted(ranges)
 
 
 async def _find_data(
@@ -62,6 +95,7 @@ async def _find_data(
     remaining = aiter(changes)
     change = await anext(remaining, None)
     while change:
+        # Collect the changes of a few segments, by segment, and ask for the bitmaps of those segments concurrently.
         window: dict[int, list[ChunkChange]] = {}
         while change and (len(window) < CONCURRENT_SEGMENTS or change.index // CHUNKS_PER_SEGMENT in window):
             window.setdefault(change.index // CHUNKS_PER_SEGMENT, []).append(change)
@@ -76,21 +110,30 @@ async def _find_data(
 async def read(reader: SnapshotReader, batch: Batch) -> list[Extent]:
     """Read the changed ranges of a batch from the snapshot, and return them with its discards, sorted by offset."""
     extents = [Extent(offset, length, b"") for offset, length in batch.discarded]
-    spans: list[list[tuple[int, int]]] = []
-    for offset, length in batch.written:
-        if not spans or offset - sum(spans[-1][-1]) > _MAX_GAP_BYTES or offset + length - spans[-1][0][0] > MiB:
-            spans.append([])
-        spans[-1].append((offset, length))
+    groups = _group_nearby(batch.written)
 
-    async def work() -> None:
-        while spans:
-            span = spans.pop()
-            first = span[0][0]
-            data = await reader.read(first, sum(span[-1]) - first)
-            extents.extend(Extent(at, length, data[at - first : at - first + length]) for at, length in span)
+    async def read_groups() -> None:
+        while groups:
+            group = groups.pop()
+            first = group[0].offset
+            data = await reader.read(first, group[-1].end - first)
+            for each in group:
+                extents.append(Extent(each.offset, each.length, data[each.offset - first : each.end - first]))
 
-    await gather_or_cancel(work() for _ in spans[:_CONCURRENT_READS])
+    await gather_or_cancel(read_groups() for _ in range(min(len(groups), _CONCURRENT_READS)))
     return sorted(extents, key=lambda each: each.offset)
+
+
+def _group_nearby(ranges: Sequence[Range]) -> list[list[Range]]:
+    """Group ordered ranges so that one read of at most 1 MiB covers each group, with the gaps in it."""
+    groups: list[list[Range]] = []
+    for each in ranges:
+        last = groups[-1] if groups else None
+        if last and each.offset - last[-1].end <= _MAX_GAP_BYTES and each.end - last[0].offset <= MiB:
+            last.append(each)
+        else:
+            groups.append([each])
+    return groups
 
 
 async def write(volume: BlockVolume, extents: Sequence[Extent]) -> None:
@@ -107,6 +150,7 @@ def find_gaps(extents: Sequence[Extent], start: int, end: int) -> list[Extent]:
 
 
 async def _write_one(volume: BlockVolume, extent: Extent) -> None:
+    """Write or discard one range. A write takes the batched path of the block client if that accepts it."""
     loop = asyncio.get_running_loop()
     outcome: asyncio.Future[BaseException | None] = loop.create_future()
 
@@ -117,6 +161,7 @@ async def _write_one(volume: BlockVolume, extent: Extent) -> None:
     if not extent.data:
         await volume.discard(extent.offset, extent.length)
     elif volume.start_write(extent.offset, extent.data, finish):
+        # By then, the other writes of this round have been started too, so they are sent together.
         loop.call_soon(volume.submit)
         if (error := await outcome) is not None:
             raise error

@@ -6,7 +6,7 @@ import asyncio
 import stat
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,8 +21,12 @@ from curve_storage.snapshotclone.store.directory_format import BackupItem, Exten
 from curve_storage.snapshotclone.store.directory_unpacker import PageBuilder
 from curve_storage.snapshotclone.store.format import Content, Index, Page, Piece
 
-_Span = tuple[int, bytes | Corruption]
-"""The size of some consecutive data, and its content or why it is lost."""
+
+class _Span(NamedTuple):
+    """The size of some consecutive data, and its content or why it is lost."""
+
+    size: int
+    content: bytes | Corruption
 
 
 def declared_tree(index: Index) -> SnapshotTree:
@@ -47,9 +51,11 @@ class DirectoryReader:
         self._declared = declared_tree(backup.index)
         self._downloads = TaskSet(ignore_exception)
         self._data = self._read(Content.FILE_DATA)
-        self._span: _Span = (0, b"")
+        # Extents and pieces end in different places. `_taken` bytes of `_span` have been given to extents.
+        self._span = _Span(0, b"")
         self._taken = 0
         self._page = PageBuilder()
+        # A partial restore remembers all directories and the last inode, in order to name files that lose data.
         self._directories: dict[int, TreeInode] = {}
         self._file: TreeInode | None = None
 
@@ -68,10 +74,8 @@ class DirectoryReader:
                 raise self._invalid(error.what) from error
             if totals.usage.files > declared.usage.files or totals.usage.bytes > declared.usage.bytes:
                 raise self._invalid("the backup has more files or data than its index declares")
-        if not totals.inodes or (totals.usage.files, totals.data_bytes) != (
-            declared.usage.files,
-            declared.object_bytes,
-        ):
+        is_as_declared = totals.usage.files == declared.usage.files and totals.data_bytes == declared.object_bytes
+        if not totals.inodes or not is_as_declared:
             raise self._invalid("the backup's files do not match its index")
         return replace(declared, inodes=totals.inodes)
 
@@ -114,24 +118,25 @@ class DirectoryReader:
     async def _take(self, extent: Extent) -> bytes:
         """Return the data of the next extent."""
         data = bytearray()
-        lost = dict[str, tuple[int, int]]()
+        lost_by_object: dict[str, range] = {}
         while len(data) < extent.length:
-            if self._taken == self._span[0]:
+            if self._taken == self._span.size:
                 self._span = await anext(self._data)
                 self._taken = 0
-            size, content = self._span
-            length = min(size - self._taken, extent.length - len(data))
+            content = self._span.content
+            length = min(self._span.size - self._taken, extent.length - len(data))
             if not isinstance(content, Corruption):
                 data += memoryview(content)[self._taken : self._taken + length]
             elif self._run.task.partial:
-                start = extent.offset + len(data)
-                lost[content.where] = lost.get(content.where, (start, 0))[0], start + length - 1
+                offset = extent.offset + len(data)
+                earlier = lost_by_object.get(content.where)
+                lost_by_object[content.where] = range(earlier.start if earlier else offset, offset + length)
                 data += bytes(length)
             else:
                 raise content
             self._taken += length
-        for where, (first, last) in lost.items():
-            self._run.report_problem(f"{self._path_of(extent)}, bytes {first} to {last}: {where}")
+        for where, lost in lost_by_object.items():
+            self._run.report_problem(f"{self._path_of(extent)}, bytes {lost.start} to {lost.stop - 1}: {where}")
         self._run.task = replace(self._run.task, done_bytes=self._run.task.done_bytes + extent.length)
         return bytes(data)
 
@@ -157,8 +162,10 @@ class DirectoryReader:
                 yield span
 
     async def _plan(self, content: Content) -> AsyncIterator[Coroutine[Any, Any, list[_Span]]]:
+        """Yield the downloads for the pieces of one kind, in order and without starting them."""
+
         async def lose(page: Page, error: Corruption) -> list[_Span]:
-            return [(page.size, error)]
+            return [_Span(page.size, error)]
 
         # Repeating the whole step after an outage would discard everything that has been restored so far.
         for page in (each for each in self.backup.index.pages if each.content is content and each.size):
@@ -173,7 +180,7 @@ class DirectoryReader:
     async def _download(self, page: Page, pieces: Sequence[Piece]) -> list[_Span]:
         async with self._run.within_limits(sum(piece.size for piece in pieces)):
             results = await self.backup.read_pieces(page, pieces)
-        return [(piece.size, result) for piece, result in zip(pieces, results, strict=True)]
+        return [_Span(piece.size, result) for piece, result in zip(pieces, results, strict=True)]
 
     def _invalid(self, cause: str) -> Corruption:
         where = f"{self._run.context.repository.where}/index/{self._run.task.source.id}"

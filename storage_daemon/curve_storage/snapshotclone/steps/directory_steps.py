@@ -171,25 +171,25 @@ class _PieceReader:
         self._slots = asyncio.Semaphore(_PARALLEL_OBJECTS)
 
     async def read(self, pieces: Sequence[SourcePiece[Origin]]) -> list[bytes]:
-        found = await self._read_parts(
-            [part for each in pieces if isinstance(each.origin, list) for part in each.origin]
-        )
-        return [
-            origin if isinstance(origin, bytes) else b"".join(found[id(part)] for part in origin)
-            for origin in (each.origin for each in pieces)
-        ]
+        """Return the content of each piece. That of a metadata piece is already in memory."""
+        parts = [part for piece in pieces if isinstance(piece.origin, list) for part in piece.origin]
+        data_by_part = await self._read_parts(parts)
+        contents = []
+        for piece in pieces:
+            if isinstance(piece.origin, bytes):
+                contents.append(piece.origin)
+            else:
+                contents.append(b"".join(data_by_part[id(part)] for part in piece.origin))
+        return contents
 
     async def _read_parts(self, parts: list[Part]) -> dict[int, bytes]:
         """Return the bytes of each part by its `id`, with one request for the parts that start in the same object."""
-        groups: dict[tuple[int, int], list[Part]] = {}
+        parts_by_object: dict[tuple[int, int], list[Part]] = {}
         for part in parts:
-            groups.setdefault((id(part.item), (part.start - part.item.file_slice.offset) // OBJECT_SIZE), []).append(
-                part
-            )
+            object_in_slice = (part.start - part.item.file_slice.offset) // OBJECT_SIZE
+            parts_by_object.setdefault((id(part.item), object_in_slice), []).append(part)
         try:
-            return dict(
-                pair for pairs in await gather_or_cancel(map(self._read_group, groups.values())) for pair in pairs
-            )
+            results = await gather_or_cancel(map(self._read_group, parts_by_object.values()))
         except Corruption:
             # In the wrong store, every object would seem to be lost.
             await self._session.stores.check_all()
@@ -200,12 +200,13 @@ class _PieceReader:
                 where=self._session.filesystem.name,
                 todo="Check that the snapshotclone service can reach every store of the file system",
             ) from None
+        return {key: data for result in results for key, data in result.items()}
 
-    async def _read_group(self, parts: list[Part]) -> list[tuple[int, bytes]]:
+    async def _read_group(self, parts: list[Part]) -> dict[int, bytes]:
         start = parts[0].start
         async with self._slots, asyncio.timeout(IO_TIMEOUT_SECONDS):
             data = await self._read_range(parts[0].item, start, parts[-1].end)
-        return [(id(part), data[part.start - start : part.end - start]) for part in parts]
+        return {id(part): data[part.start - start : part.end - start] for part in parts}
 
 
 async def delete_temporary_snapshot(run: TaskRun) -> None:

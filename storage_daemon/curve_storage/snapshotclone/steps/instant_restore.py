@@ -11,6 +11,7 @@ import asyncio
 import itertools
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
@@ -73,9 +74,6 @@ async def create(run: TaskRun) -> None:
     reader = await BackupReader.open(run.context.repository, task.source.id)
     if not task.partial:
         await reader.check_known_damage()
-    segments = sum(
-        1 << index for index in {page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages}
-    )
     volume = mds_pb2.CreateVolumeRequest(
         path=target.path,
         size=max(target.size, task.source.size),
@@ -86,7 +84,7 @@ async def create(run: TaskRun) -> None:
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )
-    bitmap = segments.to_bytes(-(-segments.bit_length() // 8), "little")
+    bitmap = _encode_segments({page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages})
     try:
         request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
         reply = await run.context.mds.restores.Begin(request)
@@ -94,6 +92,12 @@ async def create(run: TaskRun) -> None:
     except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
+
+
+def _encode_segments(indexes: set[int]) -> bytes:
+    """Return the shortest little-endian bitmap in which the bits of these segments are set."""
+    bitmap = sum(1 << index for index in indexes)
+    return bitmap.to_bytes((bitmap.bit_length() + 7) // 8, "little")
 
 
 async def fill(run: TaskRun) -> None:
@@ -104,25 +108,28 @@ async def fill(run: TaskRun) -> None:
     restorer = Restorer(run)
     tasks = TaskSet()
     run.fetch = restorer.fetch
-    copying = None
     clock = run.context.clock
-    reported = None
+    copying: asyncio.Task[None] | None = None
+    last_report: pb.RestoreReport | None = None
     repeat_at = 0.0
     try:
         while True:
-            is_copied = copying is not None and copying.done() and copying.result() is None
-            cause = run.waiting or restorer.damage
-            problem = f"{cause.what}. {cause.todo}".strip() if cause else ""
-            report = pb.RestoreReport(
-                volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=is_copied
-            )
-            is_due = report != reported or clock.monotonic() >= repeat_at
+            is_copied = False
+            if copying is not None and copying.done():
+                copying.result()  # This raises the error of a copy that has crashed.
+                is_copied = True
+            report = _describe_progress(run, restorer, is_copied=is_copied)
+            is_due = report != last_report or clock.monotonic() >= repeat_at
             if is_due and (reply := await _send(run, report)) is not None:
                 if reply.finished:
                     return
-                reported, repeat_at = report, clock.monotonic() + _UNCHANGED_REPORT_SECONDS
-                copying = copying or tasks.spawn(restorer.copy_all(int.from_bytes(reply.segments, "little")))
+                last_report = report
+                repeat_at = clock.monotonic() + _UNCHANGED_REPORT_SECONDS
+                # Only the MDS knows which segments must be filled, so the copy starts with its first reply.
+                if copying is None:
+                    copying = tasks.spawn(restorer.copy_all(int.from_bytes(reply.segments, "little")))
             if copying is None or is_copied:
+                # Only the MDS is being waited for.
                 await asyncio.sleep(1.0)
             else:
                 await asyncio.wait([copying], timeout=REPORT_SECONDS)
@@ -130,6 +137,12 @@ async def fill(run: TaskRun) -> None:
         run.fetch = None
         await tasks.cancel_and_wait()
         await restorer.close()
+
+
+def _describe_progress(run: TaskRun, restorer: Restorer, *, is_copied: bool) -> pb.RestoreReport:
+    cause = run.waiting or restorer.damage
+    problem = f"{cause.what}. {cause.todo}".strip() if cause else ""
+    return pb.RestoreReport(volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=is_copied)
 
 
 async def _send(run: TaskRun, report: pb.RestoreReport) -> pb.RestoreReportReply | None:
@@ -142,6 +155,19 @@ async def _send(run: TaskRun, report: pb.RestoreReport) -> pb.RestoreReportReply
         log.warning("cannot report the progress of a restore; will retry", task=run.task.id, error=str(error))
         return None
     return reply
+
+
+@dataclass(frozen=True)
+class _OpenBackup:
+    """The backup that is being restored.
+
+    Attributes:
+        reader: Reads it. If the user has accepted the loss of the whole backup, this is the error instead.
+        pages: Its pages by key.
+    """
+
+    reader: BackupReader | Corruption
+    pages: dict[int, Page]
 
 
 class Restorer:
@@ -157,9 +183,10 @@ class Restorer:
         self._run = run
         self._context = run.context
         self._writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
-        self._opened: tuple[BackupReader | Corruption, dict[int, Page]] | None = None
+        self._opened: _OpenBackup | None = None
         self._opening = asyncio.Lock()
         self._downloads = TaskSet(ignore_exception)
+        # The running download of each piece that a read has asked for, by the piece's number.
         self._download_of: dict[int, asyncio.Task[Losses]] = {}
         self._fetch_slots = asyncio.Semaphore(_FETCHES_PER_VOLUME)
         self._fetch_state = TransferState(is_urgent=True)
@@ -167,8 +194,9 @@ class Restorer:
         self._fetched_at: dict[int, float] = {}
         # The pieces with which recent reads would continue if they are sequential.
         self._expected: deque[int] = deque(maxlen=16)
-        # A page's key, and the size of all pages before it.
-        self._counted = 0, 0
+        # The page that the background copy has reached, and the size of all pages before it.
+        self._page_key = 0
+        self._bytes_before_page = 0
 
     async def close(self) -> None:
         await self._downloads.cancel_and_wait()
@@ -184,24 +212,22 @@ class Restorer:
         """
         context = self._context
         now = self._context.clock.monotonic()
-        numbers = range(offset // PIECE_BYTES, -(-(offset + length) // PIECE_BYTES))
+        numbers = range(offset // PIECE_BYTES, _round_up(offset + length, PIECE_BYTES) // PIECE_BYTES)
         needed = [each for each in numbers if now - self._fetched_at.get(each, float("-inf")) > _FRESH_SECONDS]
         if not needed:
             return ""
         self._start_download(needed)
+        # Some of the pieces may be part of downloads that earlier reads have started.
         downloads = list(dict.fromkeys(self._download_of[number] for number in needed))
-        end = numbers.stop
-        if numbers.start in self._expected:
-            end = min(end + _READ_AHEAD_PIECES, -(-end // _PIECES_PER_CHUNK) * _PIECES_PER_CHUNK)
-            self._start_download([each for each in range(numbers.stop, end) if each not in self._fetched_at])
-        self._expected.append(end)
+        self._read_ahead(numbers)
         context.waiting_reads += 1
         try:
-            if (await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS))[1]:
-                return f"the download from {context.repository.where} has not finished"
+            _, unfinished = await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS)
         finally:
             context.waiting_reads -= 1
             context.fetched_at = context.clock.monotonic()
+        if unfinished:
+            return f"the download from {context.repository.where} has not finished"
         losses: Losses = {}
         for download in downloads:
             if download.cancelled():
@@ -214,22 +240,34 @@ class Restorer:
                 raise self._loss_error(losses[number])
         return ""
 
-    def _start_download(self, numbers: list[int]) -> None:
-        async def download() -> Losses:
-            try:
-                async with self._fetch_slots, self._context.fetches.hold(self._fetch_state, lambda: 0.0):
-                    losses = await self._restore(missing)
-            finally:
-                for number in missing:
-                    del self._download_of[number]
-            if len(self._fetched_at) > _MAX_REMEMBERED_PIECES:
-                self._fetched_at.clear()
-            self._fetched_at |= dict.fromkeys(set(missing) - losses.keys(), self._context.clock.monotonic())
-            _fetched.inc(len(missing) * PIECE_BYTES)
-            return losses
+    def _read_ahead(self, numbers: range) -> None:
+        """If a read continues an earlier one, download the pieces that follow it too, up to the end of the chunk."""
+        end = numbers.stop
+        if numbers.start in self._expected:
+            end = min(end + _READ_AHEAD_PIECES, _round_up(end, _PIECES_PER_CHUNK))
+            self._start_download([each for each in range(numbers.stop, end) if each not in self._fetched_at])
+        self._expected.append(end)
 
-        if missing := [number for number in numbers if number not in self._download_of]:
-            self._download_of |= dict.fromkeys(missing, self._downloads.spawn(download()))
+    def _start_download(self, numbers: list[int]) -> None:
+        """Start one download for those of the pieces that are not being downloaded yet."""
+        missing = [number for number in numbers if number not in self._download_of]
+        if missing:
+            download = self._downloads.spawn(self._download(missing))
+            for number in missing:
+                self._download_of[number] = download
+
+    async def _download(self, numbers: list[int]) -> Losses:
+        try:
+            async with self._fetch_slots, self._context.fetches.hold(self._fetch_state, get_delay=lambda: 0.0):
+                losses = await self._restore(numbers)
+        finally:
+            for number in numbers:
+                del self._download_of[number]
+        if len(self._fetched_at) > _MAX_REMEMBERED_PIECES:
+            self._fetched_at.clear()
+        self._fetched_at |= dict.fromkeys(set(numbers) - losses.keys(), self._context.clock.monotonic())
+        _fetched.inc(len(numbers) * PIECE_BYTES)
+        return losses
 
     # ---- The background copy
 
@@ -238,6 +276,7 @@ class Restorer:
         run = self._run
         backoff = Backoff(0.2, 30.0)
         indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
+        # Only a pass that finds nothing to copy proves that the restore is complete.
         while True:
             try:
                 if not await self._copy_pass(indexes):
@@ -250,80 +289,107 @@ class Restorer:
                 if isinstance(error, Corruption):
                     await asyncio.sleep(DAMAGE_RETRY_SECONDS)
                     # A new reader also finds copies in backups that were made since.
-                    self._opened = self.damage = None
+                    self._opened = None
+                    self.damage = None
                 else:
                     await asyncio.sleep(backoff.next())
 
     async def _copy_pass(self, segments: Sequence[int]) -> bool:
         """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
         has_copied = False
-        loss = None
-        clock = self._context.clock
+        first_loss: Corruption | None = None
         for segment in segments:
             self._fetched_at.clear()
-            if not any(masks := await self._writer.list_unrestored(segment)):
-                continue
-            has_copied = True
-            batches = self._plan(segment, masks, (await self._open())[1])
-            while True:
-                started = clock.monotonic()
-                turn = list(itertools.islice(batches, self._context.config.parallel_chunks if self._is_quiet() else 1))
-                if not turn:
-                    break
-                for losses in await gather_or_cancel(self._restore(each, is_background=True) for each in turn):
-                    loss = loss or next(iter(losses.values()), None)
-                await self._advance_to((turn[-1][-1] + 1) * PIECE_BYTES)
-                pause = _PAUSE_FACTOR * (clock.monotonic() - started)
-                while pause > 0 and not self._is_quiet():
-                    await asyncio.sleep(min(pause, _POLL_SECONDS))
-                    pause -= _POLL_SECONDS
-        if loss is not None:
-            raise self._loss_error(loss)
+            masks = await self._writer.list_unrestored(segment)
+            if any(masks):
+                has_copied = True
+                loss = await self._copy_segment(segment, masks)
+                first_loss = first_loss or loss
+        if first_loss is not None:
+            raise self._loss_error(first_loss)
         return has_copied
 
+    async def _copy_segment(self, segment: int, masks: Sequence[int]) -> Corruption | None:
+        """Copy the unrestored pieces of a segment. Return the error of the first one that is lost, if any."""
+        first_loss: Corruption | None = None
+        clock = self._context.clock
+        batches = self._plan(segment, masks, (await self._open()).pages)
+        while True:
+            started = clock.monotonic()
+            width = self._context.config.parallel_chunks if self._is_quiet() else 1
+            turn = list(itertools.islice(batches, width))
+            if not turn:
+                return first_loss
+            for losses in await gather_or_cancel(self._restore(batch, is_background=True) for batch in turn):
+                first_loss = first_loss or next(iter(losses.values()), None)
+            last_piece = turn[-1][-1]
+            await self._advance_to((last_piece + 1) * PIECE_BYTES)
+            await self._give_way_to_reads(_PAUSE_FACTOR * (clock.monotonic() - started))
+
+    async def _give_way_to_reads(self, seconds: float) -> None:
+        """Pause for `seconds`, or until no read waits any more."""
+        while seconds > 0 and not self._is_quiet():
+            await asyncio.sleep(min(seconds, _POLL_SECONDS))
+            seconds -= _POLL_SECONDS
+
     def _is_quiet(self) -> bool:
+        """Return whether no read of any volume waits for a download, or has done so recently."""
         context = self._context
         return not context.waiting_reads and context.clock.monotonic() - context.fetched_at > _QUIET_SECONDS
 
     def _plan(self, segment: int, masks: Sequence[int], pages: Mapping[int, Page]) -> Iterator[list[int]]:
-        """Yield the numbers of a segment's pieces that are still unrestored, in batches that each lie in one chunk."""
+        """Yield the numbers of a segment's pieces that are still unrestored, in batches that each lie in one chunk.
+
+        `masks` has the bitmap of the unrestored blocks of each chunk of the segment.
+        """
         for position, mask in enumerate(masks):
+            if not mask:
+                continue
             first = (segment * SEGMENT_SIZE + position * CHUNK_SIZE) // PIECE_BYTES
-            steps = range(_PIECES_PER_CHUNK if mask else 0)
-            numbers = [first + step for step in steps if mask >> step * _BLOCKS_PER_PIECE & _PIECE_MASK]
-            size = _PIECES_PER_DOWNLOAD if first // _PIECES_PER_PAGE in pages else _PIECES_PER_CHUNK
-            for start in range(0, len(numbers), size):
-                if batch := [each for each in numbers[start : start + size] if each not in self._fetched_at]:
+            numbers = [
+                first + step for step in range(_PIECES_PER_CHUNK) if (mask >> (step * _BLOCKS_PER_PIECE)) & _PIECE_MASK
+            ]
+            # Where the backup has no page, there is nothing to download, and one request fills the chunk with zeros.
+            has_page = first // _PIECES_PER_PAGE in pages
+            batch_size = _PIECES_PER_DOWNLOAD if has_page else _PIECES_PER_CHUNK
+            for start in range(0, len(numbers), batch_size):
+                # Reads may have restored some pieces since `masks` was read.
+                batch = [each for each in numbers[start : start + batch_size] if each not in self._fetched_at]
+                if batch:
                     yield batch
 
     async def _advance_to(self, offset: int) -> None:
-        """Count the backup's data before `offset` as done."""
+        """Count the backup's data before `offset` as done. Within a page, it is taken to be spread evenly."""
         run = self._run
-        pages = (await self._open())[1]
+        pages = (await self._open()).pages
+        # A task that was started again after a restore of the metadata does not know its size.
         if pages and not run.task.total_bytes:
             await run.save(total_bytes=sum(page.size for page in pages.values()))
-        key, part = divmod(offset, VOLUME_PAGE_BYTES)
-        if key != self._counted[0]:
-            self._counted = key, sum(page.size for page in pages.values() if page.key < key)
-        done = self._counted[1] + (pages[key].size * part // VOLUME_PAGE_BYTES if key in pages else 0)
+        key, offset_in_page = divmod(offset, VOLUME_PAGE_BYTES)
+        if key != self._page_key:
+            self._page_key = key
+            self._bytes_before_page = sum(page.size for page in pages.values() if page.key < key)
+        done = self._bytes_before_page
+        if key in pages:
+            done += pages[key].size * offset_in_page // VOLUME_PAGE_BYTES
         if done > run.task.done_bytes:
             await run.advance(done - run.task.done_bytes)
 
     # ---- Pieces
 
-    async def _open(self) -> tuple[BackupReader | Corruption, dict[int, Page]]:
-        """Return the backup and its pages by key, or the error if the loss of the whole backup has been accepted."""
+    async def _open(self) -> _OpenBackup:
+        """Return the backup, whose index is read only once."""
         context = self._context
         task = self._run.task
         async with self._opening:
             if self._opened is None:
                 try:
                     reader = await BackupReader.open(context.repository, task.source.id, context.pages)
-                    self._opened = reader, {page.key: page for page in reader.index.pages}
+                    self._opened = _OpenBackup(reader, {page.key: page for page in reader.index.pages})
                 except (NotFound, Corruption) as error:
                     where = f"{context.repository.where}/index/{task.source.id}"
                     if task.without_index:
-                        self._opened = Corruption(error.what, where=where), {}
+                        self._opened = _OpenBackup(Corruption(error.what, where=where), pages={})
                     elif isinstance(error, Corruption):
                         raise self._loss_error(error) from error
                     else:
@@ -337,10 +403,13 @@ class Restorer:
 
     async def _restore(self, numbers: list[int], *, is_background: bool = False) -> Losses:
         """Restore pieces of one chunk, given in ascending order. In a partial restore, lost ones become zeros."""
-        reader, pages = await self._open()
+        backup = await self._open()
+        reader = backup.reader
         if isinstance(reader, Corruption):
             return await self._store(numbers, dict.fromkeys(numbers, reader))
-        if (page := pages.get(numbers[0] // _PIECES_PER_PAGE)) is None:
+        page = backup.pages.get(numbers[0] // _PIECES_PER_PAGE)
+        if page is None:
+            # The backup has no data here, so the pieces are zeros.
             return await self._store(numbers, {})
         try:
             pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
@@ -351,7 +420,8 @@ class Restorer:
             contents = await reader.read_pieces(page, pieces)
             return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
 
-        if not (is_background and pieces):
+        # The rate limit applies neither to a read that is waiting nor to zeros, which need no download.
+        if not is_background or not pieces:
             return await download()
         async with self._run.within_limits(sum(each.size for each in pieces)):
             return await download()
@@ -359,32 +429,42 @@ class Restorer:
     async def _store(self, numbers: list[int], contents: dict[int, bytes | Corruption]) -> Losses:
         """Fill the pieces with their contents, or with zeros if they have none. Return those that stay unrestored."""
         losses = {number: each for number, each in contents.items() if isinstance(each, Corruption)}
-        if self._run.task.partial:
-            for error in dict.fromkeys(each.where for each in losses.values()):
-                for run in _runs([number for number, each in losses.items() if each.where == error]):
-                    self._run.report_problem(f"bytes {run[0] * PIECE_BYTES} to {run.stop * PIECE_BYTES - 1}: {error}")
-            if losses:
-                # The zeros cannot be told from data afterwards.
-                await self._run.save()
+        if losses and self._run.task.partial:
+            await self._accept_losses(losses)
             losses = {}
         if losses:
             self._damaged_piece = min(losses)
             self.damage = TaskError.of(self._loss_error(losses[self._damaged_piece]))
         elif self._damaged_piece in numbers:
             self.damage = None
-        for run in _runs([number for number in numbers if number not in losses]):
-            parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
-            data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""
-            offset = run.start * PIECE_BYTES
-            length = len(run) * PIECE_BYTES
-            ranges = list(nonzero_ranges(data))
-            await gather_or_cancel(
-                self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges
-            )
-            # A fill leaves restored blocks alone, so one request covers all the gaps between the data.
-            if ranges != [(0, length)]:
-                await self._writer.fill_zeros(offset, length)
+        for adjacent in _find_ranges([number for number in numbers if number not in losses]):
+            await self._fill(adjacent, contents)
         return losses
+
+    async def _accept_losses(self, losses: Losses) -> None:
+        """List lost pieces in the task. This comes first, because their zeros cannot be told from data afterwards."""
+        numbers_by_object: dict[str, list[int]] = {}
+        for number, error in losses.items():
+            numbers_by_object.setdefault(error.where, []).append(number)
+        for where, numbers in numbers_by_object.items():
+            for lost in _find_ranges(numbers):
+                self._run.report_problem(f"bytes {lost.start * PIECE_BYTES} to {lost.stop * PIECE_BYTES - 1}: {where}")
+        await self._run.save()
+
+    async def _fill(self, numbers: range, contents: Mapping[int, bytes | Corruption]) -> None:
+        """Fill adjacent pieces of the volume. A piece that is lost or not in `contents` becomes zeros."""
+        parts = []
+        for number in numbers:
+            content = contents.get(number)
+            parts.append(content if isinstance(content, bytes) else b"")
+        data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
+        offset = numbers.start * PIECE_BYTES
+        length = len(numbers) * PIECE_BYTES
+        ranges = list(nonzero_ranges(data))
+        await gather_or_cancel(self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges)
+        # A fill leaves restored blocks alone, so one request after the data covers all the gaps between it.
+        if ranges != [(0, length)]:
+            await self._writer.fill_zeros(offset, length)
 
     def _loss_error(self, cause: Corruption) -> Corruption:
         return Corruption(
@@ -398,7 +478,16 @@ class Restorer:
         return f"accept zeros for what is lost: curve backup restore {task.source.id} {task.target.path} --partial"
 
 
-def _runs(numbers: Sequence[int]) -> list[range]:
-    """Return the runs of consecutive values in an ascending list."""
-    groups = (list(group) for _, group in itertools.groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
-    return [range(group[0][1], group[-1][1] + 1) for group in groups]
+def _find_ranges(numbers: Sequence[int]) -> list[range]:
+    """Return the ranges of consecutive values in an ascending list."""
+    ranges: list[range] = []
+    for number in numbers:
+        if ranges and ranges[-1].stop == number:
+            ranges[-1] = range(ranges[-1].start, number + 1)
+        else:
+            ranges.append(range(number, number + 1))
+    return ranges
+
+
+def _round_up(value: int, unit: int) -> int:
+    return (value + unit - 1) // unit * unit

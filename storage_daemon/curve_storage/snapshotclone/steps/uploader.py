@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import itertools
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -71,6 +71,7 @@ class _Neighbourhood:
 
     def advance(self, key: int) -> list[Page]:
         """Move to the new backup's next page, and return the parent's pages near it."""
+        # If the parent lacks this key, the page probably replaces the one after the previous match.
         self._position = self._positions.get(key, min(self._position + 1, len(self._pages) - 1))
         if not self._reach and key not in self._positions:
             return []
@@ -85,15 +86,40 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
     """
     used = index.used_bytes()
     header = index.header
-    sparse = [pack for pack, size in used.items() if size < _MIN_USED_SHARE * index.packs[pack]]
+    used_share = {pack: size / index.packs[pack] for pack, size in used.items()}
+    mostly_unused = [pack for pack, share in used_share.items() if share < _MIN_USED_SHARE]
+    wasted_bytes = sum(index.packs[pack] - used[pack] for pack in mostly_unused)
+    if wasted_bytes <= _TOLERATED_WASTE * used.total():
+        return set()
     retired = set()
     budget = header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
-    if sum(index.packs[pack] - used[pack] for pack in sparse) > _TOLERATED_WASTE * used.total():
-        for pack in sorted(sparse, key=lambda pack: used[pack] / index.packs[pack]):
-            if used[pack] <= budget:
-                budget -= used[pack]
-                retired.add(pack)
+    # The least used packs free the most space for each byte that is uploaded.
+    for pack in sorted(mostly_unused, key=lambda pack: used_share[pack]):
+        if used[pack] <= budget:
+            budget -= used[pack]
+            retired.add(pack)
     return retired
+
+
+def _batches_with_positions(
+    pieces: Sequence[SourcePiece[Any]], positions: list[int]
+) -> Iterator[dict[int, SourcePiece[Any]]]:
+    """Yield the pieces at these positions in batches that are transferred together, each piece by its position."""
+    remaining = iter(positions)
+    for batch in format.in_batches(pieces[position] for position in positions):
+        yield {next(remaining): piece for piece in batch}
+
+
+def _compress_unless_zeros(contents: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Compress each of these contents, by its digest, and leave out those that consist of zeros."""
+    return {digest: format.compress(data) for digest, data in contents.items() if data != bytes(len(data))}
+
+
+class _PageInProgress(NamedTuple):
+    """The page that is being uploaded, and those of its pieces that are stored so far, by their position in it."""
+
+    source: SourcePage[Any]
+    pieces: dict[int, Piece]
 
 
 class Uploader:
@@ -128,14 +154,18 @@ class Uploader:
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
         self._cipher = Cipher(keys[self._attempt], encrypts=bool(checkpoint.header.key))
         self._earlier = {format.lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
+        """The pages that may be shared whole, by the lookup value of their hint."""
         self._interrupted = [page for page in checkpoint.pages if not page.listing.hint]
+        """The page of which an earlier attempt has uploaded only some pieces, if there is one."""
         self._neighbourhoods = {content: _Neighbourhood(parent, content) for content in Content}
         self._loaded: dict[bytes, list[Piece]] = {}
+        """The pieces of the stored pages that were read for the previous page, by the digest of their list."""
         self._recent: dict[bytes, Piece] = {}
         """The pieces that were added since the last checkpoint, by digest."""
-        self._current: tuple[SourcePage[Any], dict[int, Piece]] | None = None
-        self._numbers = itertools.count()
+        self._current: _PageInProgress | None = None
+        self._pack_numbers = itertools.count()
         self._open: dict[tuple[bytes, int], PackBuilder] = {}
+        """The packs that are being filled, by their kind and by which copy of a piece they take."""
         self._unsent: list[PackBuilder] = []
         self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
@@ -143,42 +173,53 @@ class Uploader:
         """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it."""
         neighbours = self._neighbourhoods[source.content].advance(source.key)
         page = self._earlier.get(format.lookup_of(source.identity))
-        if (
-            page is None
-            or (page.content, page.key) != (source.content, source.key)
-            or page.listing.hint != format.make_hint(source.identity, page.listing.digest)
-            or not self._unusable.isdisjoint(page.packs())
-        ):
-            known = await self._load([*neighbours, *self._interrupted, *filter(None, [page])])
-            page = await self._build(source, read, known)
+        if page is None or not self._can_share_page(page, source):
+            similar_pages = [*neighbours, *self._interrupted]
+            if page is not None:
+                similar_pages.append(page)
+            page = await self._build(source, read, await self._load(similar_pages))
         self._index.pages.append(page)
         await self._run.advance(source.progress_bytes)
         if self._run.context.clock.monotonic() >= self._checkpoint_due:
             await self.write_checkpoint()
+            # A backup that waits for its next turn should hold little memory.
             self._loaded = {}
             await self._take_turn()
             self._checkpoint_due = self._run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
     async def write_checkpoint(self) -> None:
         """Upload everything that has been added, and record it so that a later attempt does not repeat it."""
-        if self._recent:
-            pages = list(self._index.pages)
-            if self._current is not None:
-                source, pieces = self._current
-                pages.append(self._add_page(source, [pieces[each] for each in sorted(pieces)], is_complete=False))
-            index = await self._flush(pages)
-            if self._stores_checkpoints:
-                await self._run.with_retries(self._run.context.write_checkpoint, index)
-            self._recent = {}
+        if not self._recent:
+            return
+        pages = list(self._index.pages)
+        if (current := self._current) is not None:
+            pieces = [current.pieces[position] for position in sorted(current.pieces)]
+            pages.append(self._add_page(current.source, pieces, is_complete=False))
+        index = await self._flush(pages)
+        if self._stores_checkpoints:
+            await self._run.with_retries(self._run.context.write_checkpoint, index)
+        self._recent = {}
 
     async def finish(self) -> Index:
         """Upload what remains, and return the index of the backup without storing it."""
         return await self._flush(self._index.pages)
 
+    def _can_share_page(self, page: Page, source: SourcePage[Any]) -> bool:
+        """Return whether a stored page has exactly the content of `source`, and only in usable packs."""
+        return (
+            page.content == source.content
+            and page.key == source.key
+            # The lookup value by which the page was found is short. Only the whole hint proves that they are equal.
+            and page.listing.hint == format.make_hint(source.identity, page.listing.digest)
+            and self._unusable.isdisjoint(page.packs())
+        )
+
     def _can_share(self, piece: Piece) -> bool:
         return self._unusable.isdisjoint(blob.pack for blob in piece.blobs)
 
     async def _load(self, pages: list[Page]) -> _Known:
+        """Return the pieces of stored pages. A damaged page has none, so that its content is uploaded again."""
+
         async def read(page: Page) -> list[Piece]:
             with suppress(Corruption):
                 return await self._repository.read_page(self._index, page)
@@ -206,18 +247,19 @@ class Uploader:
                 pieces[position] = replace(old, number=each.number)
             else:
                 changed.append(position)
-        positions = iter(changed)
-        batches = ((batch, [next(positions) for _ in batch]) for batch in format.in_batches(wanted[n] for n in changed))
+        # All workers take their batches from this one iterator.
+        batches = _batches_with_positions(wanted, changed)
 
         async def work() -> None:
-            for batch, numbers in batches:
-                async with self._run.within_limits(sum(each.size for each in batch)):
-                    stored = await self._store(source.content, batch, await read(batch), known)
-                    pieces.update(zip(numbers, stored, strict=True))
+            for batch in batches:
+                sources = list(batch.values())
+                async with self._run.within_limits(sum(each.size for each in sources)):
+                    stored = await self._store(source.content, sources, await read(sources), known)
+                    pieces.update(zip(batch, stored, strict=True))
                 await self._send()
                 await self._run.advance(0)
 
-        self._current = source, pieces
+        self._current = _PageInProgress(source, pieces)
         await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
         self._current = None
         page = self._add_page(source, [pieces[position] for position in range(len(wanted))], is_complete=True)
@@ -229,20 +271,24 @@ class Uploader:
     ) -> list[Piece]:
         """Return the pieces for what was read, and add those to packs whose content is not stored yet."""
 
-        def find(digest: bytes) -> Piece | None:
-            old = self._recent.get(digest) or known.by_digest.get(digest)
-            return old if old and len(old.blobs) in (0, copies) and self._can_share(old) else None
-
+        # The loss of metadata would affect many files, so it is stored twice.
         copies = 2 if content is Content.FILE_METADATA else 1
+
+        def find(digest: bytes) -> Piece | None:
+            """Return a stored piece with this content that can be shared. Zeros need no copy."""
+            old = self._recent.get(digest) or known.by_digest.get(digest)
+            if old is not None and len(old.blobs) in (0, copies) and self._can_share(old):
+                return old
+            return None
+
         digests = await asyncio.to_thread(lambda: [hashlib.sha256(data).digest() for data in contents])
         new = {digest: data for digest, data in zip(digests, contents, strict=True) if not find(digest)}
-        compressed = await asyncio.to_thread(
-            lambda: {digest: format.compress(data) for digest, data in new.items() if data != bytes(len(data))}
-        )
+        compressed = await asyncio.to_thread(_compress_unless_zeros, new)
         for digest, data in new.items():
+            # Another worker may have stored the same content during the compression.
             if not find(digest):
                 blobs = self._add_blobs(compressed[digest], copies) if digest in compressed else ()
-                self._recent[digest] = Piece(0, len(data), digest, blobs, b"")
+                self._recent[digest] = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=b"")
         pieces = []
         for each, digest in zip(batch, digests, strict=True):
             stored = find(digest)
@@ -251,10 +297,12 @@ class Uploader:
         return pieces
 
     def _add_page(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
+        """Store the list of a page's pieces twice. An incomplete page gets no hint, so it is never shared whole."""
         data = format.encode_pieces(pieces)
         digest = hashlib.sha256(data).digest()
         hint = format.make_hint(source.identity, digest) if is_complete else b""
-        listing = Piece(0, len(data), digest, self._add_blobs(format.compress(data), 2), hint)
+        blobs = self._add_blobs(format.compress(data), copies=2)
+        listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
         self._recent[digest] = listing
         return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))
 
@@ -264,7 +312,7 @@ class Uploader:
         blobs = []
         for copy in range(copies):
             if (builder := self._open.get((kind, copy))) is None:
-                pack = kind + self._attempt + next(self._numbers).to_bytes(4, "big")
+                pack = kind + self._attempt + next(self._pack_numbers).to_bytes(4, "big")
                 builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
             blobs.append(builder.add(compressed))
             if len(builder.data) >= (PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4):
@@ -272,6 +320,7 @@ class Uploader:
         return tuple(blobs)
 
     async def _send(self) -> None:
+        """Upload the packs that are full. One that fails stays in the queue, because pieces already refer to it."""
         while self._unsent:
             builder = self._unsent.pop(0)
             try:
@@ -283,6 +332,7 @@ class Uploader:
             _uploaded.inc(len(builder.data))
 
     async def _flush(self, pages: list[Page]) -> Index:
+        """Upload all packs, even those that are not full, and return the index of these pages."""
         self._unsent += self._open.values()
         self._open = {}
         await self._send()
@@ -291,8 +341,10 @@ class Uploader:
     def _describe(self, pages: list[Page]) -> Index:
         """Return the index of these pages, with only the packs that they use."""
         sizes: dict[bytes, int] = {}
-        for pack, size in (each for page in pages for each in page.uses.items()):
-            sizes[pack] = min(sizes.get(pack, 0) + size, self._index.packs[pack])
+        for page in pages:
+            for pack, size in page.uses.items():
+                # Pages can share a piece, so their sum can exceed the size of the pack.
+                sizes[pack] = min(sizes.get(pack, 0) + size, self._index.packs[pack])
         own = format.uploader_of(self._run.task.id)
         header = replace(
             self._index.header,

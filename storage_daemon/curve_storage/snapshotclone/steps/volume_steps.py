@@ -8,9 +8,9 @@ like those of any previous writer.
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
@@ -86,54 +86,91 @@ async def create(run: TaskRun) -> None:
 
 
 async def fill_from_backup(run: TaskRun) -> None:
+    """Write the data of the task's backup to the staged volume."""
     reader = await BackupReader.open(run.context.repository, run.task.source.id)
     if not run.task.partial:
         # A provisioner repeats a failed restore, which should not download everything each time.
         await reader.check_known_damage()
-    total = later = sum(page.size for page in reader.index.pages)
+    total_bytes = sum(page.size for page in reader.index.pages)
+    later_bytes = total_bytes
     async with _open_staged(run) as volume:
         for page in reader.index.pages:
-            later -= page.size
-            if (page.key + 1) * VOLUME_PAGE_BYTES > run.task.cursor * CHUNK_SIZE:
-                await _restore_page(run, reader, page, volume, total, later)
+            later_bytes -= page.size
+            page_end = (page.key + 1) * VOLUME_PAGE_BYTES
+            # An earlier attempt has restored the chunks before the cursor.
+            if page_end > run.task.cursor * CHUNK_SIZE:
+                await _restore_page(run, reader, page, volume, total_bytes, later_bytes)
 
 
 async def _restore_page(
     run: TaskRun, reader: BackupReader, page: Page, volume: BlockVolume, total_bytes: int, later_bytes: int
 ) -> None:
-    def lose(start: int, end: int, error: Corruption) -> None:
-        if not run.task.partial:
-            raise error
-        run.report_problem(f"bytes {start} to {min(end, run.task.source.size) - 1}: {error.where}")
-
-    async def move(index: int) -> None:
-        results = zip(chunks[index], await reader.read_pieces(page, chunks[index]), strict=True)
-        for (_, cause), group in itertools.groupby(enumerate(results), _run_of):
-            pieces, contents = zip(*(each for _, each in group), strict=True)
-            start = pieces[0].number * PIECE_BYTES
-            if cause:
-                lose(start, start + len(pieces) * PIECE_BYTES, contents[0])
-            else:
-                await _write(volume, start, b"".join(data.ljust(PIECE_BYTES, b"\0") for data in contents))
-
-    chunks: dict[int, list[Piece]] = {}
+    """Restore the chunks of a page from the task's cursor on. `later_bytes` is the size of the pages after it."""
     try:
-        for piece in await reader.list_pieces(page):
-            if piece.blobs and (index := piece.number * PIECE_BYTES // CHUNK_SIZE) >= run.task.cursor:
-                chunks.setdefault(index, []).append(piece)
+        pieces = await reader.list_pieces(page)
     except Corruption as error:
-        lose(page.key * VOLUME_PAGE_BYTES, (page.key + 1) * VOLUME_PAGE_BYTES, error)
-    sizes = {index: sum(piece.size for piece in pieces) for index, pieces in chunks.items()}
-    await run.transfer(sizes, total_bytes, move, later_bytes)
+        _accept_loss(run, page.key * VOLUME_PAGE_BYTES, (page.key + 1) * VOLUME_PAGE_BYTES, error)
+        pieces = []
+    pieces_by_chunk: dict[int, list[Piece]] = {}
+    for piece in pieces:
+        index = piece.number * PIECE_BYTES // CHUNK_SIZE
+        # A piece without a stored copy consists of zeros, as the new volume does.
+        if piece.blobs and index >= run.task.cursor:
+            pieces_by_chunk.setdefault(index, []).append(piece)
+
+    async def restore_chunk(index: int) -> None:
+        wanted = pieces_by_chunk[index]
+        for group in _group_adjacent(wanted, await reader.read_pieces(page, wanted)):
+            offset = group.first * PIECE_BYTES
+            if group.error is not None:
+                _accept_loss(run, offset, offset + group.count * PIECE_BYTES, group.error)
+            else:
+                await _write(volume, offset, b"".join(group.contents))
+
+    sizes = {index: sum(piece.size for piece in each) for index, each in pieces_by_chunk.items()}
+    await run.transfer(sizes, total_bytes, restore_chunk, later_bytes)
 
 
-def _run_of(numbered: tuple[int, tuple[Piece, bytes | Corruption]]) -> tuple[int, str]:
-    """Return a value that is equal for adjacent pieces that were all read, or were all lost with the same object."""
-    position, (piece, result) = numbered
-    return piece.number - position, result.where if isinstance(result, Corruption) else ""
+def _accept_loss(run: TaskRun, start: int, end: int, error: Corruption) -> None:
+    """List a lost range of the volume in the task of a partial restore. In any other restore, raise `error`."""
+    if not run.task.partial:
+        raise error
+    run.report_problem(f"bytes {start} to {min(end, run.task.source.size) - 1}: {error.where}")
+
+
+@dataclass
+class _AdjacentPieces:
+    """Adjacent pieces, from the number `first` on, that were all read or were all lost with the same object."""
+
+    first: int
+    error: Corruption | None
+    count: int = 0
+    contents: list[bytes] = field(default_factory=list)
+
+    def is_continued_by(self, number: int, error: Corruption | None) -> bool:
+        if number != self.first + self.count:
+            return False
+        if self.error is None or error is None:
+            return self.error is error
+        return self.error.where == error.where
+
+
+def _group_adjacent(pieces: list[Piece], results: list[bytes | Corruption]) -> list[_AdjacentPieces]:
+    """Group what was read for some pieces, so that each group needs one write or one entry in the list of losses."""
+    groups: list[_AdjacentPieces] = []
+    for piece, result in zip(pieces, results, strict=True):
+        error = result if isinstance(result, Corruption) else None
+        if not groups or not groups[-1].is_continued_by(piece.number, error):
+            groups.append(_AdjacentPieces(piece.number, error))
+        groups[-1].count += 1
+        if not isinstance(result, Corruption):
+            groups[-1].contents.append(result.ljust(PIECE_BYTES, b"\0"))
+    return groups
 
 
 async def fill_from_snapshot(run: TaskRun) -> None:
+    """Write the data of the task's snapshot to the staged volume."""
+
     async def move(index: int) -> None:
         await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
 

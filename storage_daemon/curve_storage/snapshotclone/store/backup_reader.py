@@ -71,43 +71,58 @@ class BackupReader:
         return results
 
     async def _find_copies(self, page: Page, digests: set[bytes]) -> dict[bytes, bytes]:
+        """Return the content of lost pieces, by digest, as far as other backups have intact copies of them."""
         found: dict[bytes, bytes] = {}
         for other in await self._open_others():
+            counterpart = other._by_key.get((page.content, page.key))
+            if counterpart is None:
+                continue
             with suppress(Corruption):
-                if counterpart := other._by_key.get((page.content, page.key)):
-                    pieces = [
-                        piece
-                        for piece in await other.list_pieces(counterpart)
-                        if piece.digest in digests
-                        and piece.digest not in found
-                        and any(blob.pack not in self.index.packs for blob in piece.blobs)
-                    ]
-                    copies = zip(pieces, await self._repository.read_pieces(other.index, pieces), strict=True)
-                    found |= {piece.digest: each for piece, each in copies if isinstance(each, bytes)}
+                missing = digests - found.keys()
+                listed = await other.list_pieces(counterpart)
+                pieces = [piece for piece in listed if piece.digest in missing and self._is_stored_elsewhere(piece)]
+                results = await self._repository.read_pieces(other.index, pieces)
+                for piece, result in zip(pieces, results, strict=True):
+                    if isinstance(result, bytes):
+                        found[piece.digest] = result
         return found
 
+    def _is_stored_elsewhere(self, piece: Piece) -> bool:
+        """Return whether another backup's piece has a copy in a pack that this backup does not share."""
+        return any(blob.pack not in self.index.packs for blob in piece.blobs)
+
     async def _open_others(self) -> list[BackupReader]:
-        if self._others is None:
-            own = self.index.header.id
-            times = {}
-            others = []
-            for backup_id in await self._repository.list_ids(format.series_of(own)) - {own}:
-                with suppress(NotFound, *UNREADABLE):
-                    times[backup_id] = (await self._repository.read_header(backup_id)).created_ms
-            for backup_id in sorted(times, key=lambda each: (times[each], each))[-_OTHER_BACKUPS:]:
-                with suppress(NotFound, *UNREADABLE):
-                    others.append(await BackupReader.open(self._repository, backup_id, self._cache))
-            self._others = others
-        return self._others
+        """Return the newest other backups of the same volume. They are opened only once."""
+        if self._others is not None:
+            return self._others
+        own = self.index.header.id
+        headers = []
+        for backup_id in await self._repository.list_ids(format.series_of(own)) - {own}:
+            with suppress(NotFound, *UNREADABLE):
+                headers.append(await self._repository.read_header(backup_id))
+        headers.sort(key=lambda header: (header.created_ms, header.id))
+        others = []
+        for header in headers[-_OTHER_BACKUPS:]:
+            with suppress(NotFound, *UNREADABLE):
+                others.append(await BackupReader.open(self._repository, header.id, self._cache))
+        self._others = others
+        return others
 
     async def check_known_damage(self) -> None:
         """Raise Corruption if a piece in a pack that is known to be damaged is lost, without reading other data."""
         objects = await self._repository.list_objects(format.series_of(self.index.header.id))
         suspect = await self._repository.find_unusable(self.index, objects)
-        for page in self.index.pages if suspect else ():
+        if not suspect:
+            return
+        for page in self.index.pages:
             if not suspect.isdisjoint(page.packs()):
-                pieces = [each for each in await self.list_pieces(page) if any(b.pack in suspect for b in each.blobs)]
-                for batch in format.in_batches(pieces):
-                    for result in await self.read_pieces(page, batch):
-                        if isinstance(result, Corruption):
-                            raise result
+                await self._check_suspect_pieces(page, suspect)
+
+    async def _check_suspect_pieces(self, page: Page, suspect: set[bytes]) -> None:
+        # A piece in such a pack may still be intact, or have another copy, so only reading it tells.
+        listed = await self.list_pieces(page)
+        pieces = [piece for piece in listed if any(blob.pack in suspect for blob in piece.blobs)]
+        for batch in format.in_batches(pieces):
+            for result in await self.read_pieces(page, batch):
+                if isinstance(result, Corruption):
+                    raise result

@@ -93,7 +93,9 @@ class Repository:
         self.known = KnownBackups()
         self._deleted_during_listing: set[str] = set()
         self._listing: asyncio.Task[None] | None = None
-        self._listing_due = self._listing_expires = 0.0
+        self._listing_due = 0.0
+        """When the next listing is started. The last one is still used meanwhile, until `_listing_expires`."""
+        self._listing_expires = 0.0
         self._has_large_listing = False
         """Whether the last listing has succeeded and had at least one full page."""
         self._probe_name = secrets.token_hex(8)
@@ -149,7 +151,9 @@ class Repository:
         self._listing_expires = 0.0
 
     async def _list_indexes(self) -> None:
-        self._deleted_during_listing = deleted = set[str]()
+        # The listing may still name a backup that this process deletes while it runs.
+        deleted: set[str] = set()
+        self._deleted_during_listing = deleted
         listed = {name async for name in cooperatively(await self._list("index")) if format.is_id(name)}
         # A listing can be wrong, so a known backup counts as deleted only when a request for it says so.
         for backup_id in self.known.select() - listed:
@@ -166,6 +170,7 @@ class Repository:
         self._has_large_listing = seconds > 0
 
     async def has_index(self, backup_id: str) -> bool:
+        """Return whether a backup's index exists, even if it is damaged. This asks the store, not the cache."""
         try:
             with suppress(Corruption):
                 await self._get(f"index/{backup_id}", 0, 1)
@@ -268,27 +273,36 @@ class Repository:
         For a damaged copy, the result has an error that names its object, and later backups do not use that object.
         """
         results: dict[int, bytes | Corruption] = {}
-        runs = _adjacent_runs([blob for _, blob in wanted])
+        blobs = [blob for _, blob in wanted]
+        runs = _adjacent_runs(blobs)
 
         async def read_runs() -> None:
-            for run in runs:
+            # All workers take their runs from the same iterator.
+            for positions in runs:
+                await read_positions(positions)
                 # The first reply may have been damaged on its way.
-                for _ in range(2):
-                    results.update(zip(run, await self._read_run(index, [wanted[each] for each in run]), strict=True))
-                    if not (run := [each for each in run if isinstance(results[each], Corruption)]):
-                        break
+                if damaged := [each for each in positions if isinstance(results[each], Corruption)]:
+                    await read_positions(damaged)
+
+        async def read_positions(positions: list[int]) -> None:
+            contents = await self._read_run(index, [wanted[each] for each in positions])
+            results.update(zip(positions, contents, strict=True))
 
         await gather_or_cancel(read_runs() for _ in range(min(_PARALLEL_READS, len(wanted))))
-        failed = {wanted[number][1].pack: each for number, each in results.items() if isinstance(each, Corruption)}
-        for pack, error in failed.items():
+        errors_by_pack = {
+            blobs[position].pack: result for position, result in results.items() if isinstance(result, Corruption)
+        }
+        for pack, error in errors_by_pack.items():
             await self._mark_damaged(index, pack, error)
-        return [results[number] for number in range(len(wanted))]
+        return [results[position] for position in range(len(wanted))]
 
     async def _read_run(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
-        pack = wanted[0][1].pack
-        start = wanted[0][1].offset
+        """Read blobs of one pack, which are in the order of their offsets, with one request."""
+        blobs = [blob for _, blob in wanted]
+        pack = blobs[0].pack
+        start = blobs[0].offset
+        end = max(blob.offset + blob.length for blob in blobs)
         name = _pack_path(index, pack)
-        end = max(blob.offset + blob.length for _, blob in wanted)
         try:
             stored = await self._get_pack(name, start, end - start)
         except Corruption as error:
@@ -306,6 +320,7 @@ class Repository:
     async def read_pieces(self, index: Index, pieces: Sequence[Piece]) -> list[bytes | Corruption]:
         """Return the verified content of each piece from any of its blobs, or the error that names its object."""
         results: dict[int, bytes | Corruption] = {}
+        # The second copy is read only for the pieces whose first one is damaged. A piece of zeros has none.
         for copy in range(2):
             numbers = [
                 number
@@ -328,6 +343,7 @@ class Repository:
         """Read a whole pack and return whether it is intact. If it is not, later backups do not use it."""
         name = _pack_path(index, pack)
         length = index.packs[pack]
+        # The first reply may have been damaged on its way. One more byte is requested, to notice a longer object.
         for _ in range(2):
             try:
                 data = (await self._get_pack(name, 0, length + 1)).tobytes()
@@ -353,7 +369,9 @@ class Repository:
         return unusable
 
     async def _has_length(self, index: Index, pack: bytes) -> bool:
+        """Check a pack that the listing lacks or shows with another size, because the listing may be wrong."""
         with suppress(Corruption):
+            # Of two bytes from its last one on, a pack of the right length has exactly one.
             if len(await self._get_pack(_pack_path(index, pack), index.packs[pack] - 1, 2)) == 1:
                 return True
         return await self.verify_pack(index, pack)
@@ -379,13 +397,17 @@ class Repository:
         """
         await self._prepare()
         found = {series for series in self.known.by_series if series > after}
+        # No object's name starts with "z", so this skips all objects of the series `after`.
         start = f"data-{after}/z" if after else ""
         while page := await self._limited(self._store.listing(start)):
             listed = {match[1] for name, _ in page if (match := _SERIES_DIRECTORY.match(name)) and match[1] > after}
-            if listed or not start < page[-1][0] < "data.":
+            last_name, _ = page[-1]
+            # "data." sorts after every name that starts with "data-". A faulty store may also repeat a page.
+            may_continue = start < last_name < "data."
+            if listed or not may_continue:
                 found |= listed
                 break
-            start = page[-1][0]
+            start = last_name
         return min(found, default=None)
 
     async def list_objects(self, series: str) -> dict[str, int]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import heapq
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import asdict
 
@@ -52,6 +52,47 @@ def _backup_state(task: Task) -> pb.State.ValueType:
     return task_state(task)
 
 
+class _Candidate(NamedTuple):
+    """A backup that may be among the latest. `source` is its task, its description, or why it is unreadable."""
+
+    taken_ms: int
+    id: str
+    source: Task | BackupHeader | CurveError
+
+
+class _NewestOfEachKind:
+    """Selects the backups for `Catalog.list_latest`. `verified` has the latest verification of each, by its ID."""
+
+    def __init__(self, verified: Mapping[str, Verification]) -> None:
+        self._verified = verified
+        self.selected: dict[Hashable, _Candidate] = {}
+
+    def consider(self, backup_id: str, source: Task | BackupHeader | CurveError) -> None:
+        if isinstance(source, Task):
+            state = _backup_state(source)
+            taken_ms = source.source.created_ms
+        elif isinstance(source, BackupHeader):
+            state = pb.STATE_DONE
+            taken_ms = source.created_ms
+        else:
+            state = pb.STATE_UNSPECIFIED
+            taken_ms = 0
+        if state == pb.STATE_DELETING:
+            return
+        kind = self._kind_of(backup_id, state)
+        rival = self.selected.get(kind)
+        if rival is None or (taken_ms, backup_id) > (rival.taken_ms, rival.id):
+            self.selected[kind] = _Candidate(taken_ms, backup_id, source)
+
+    def _kind_of(self, backup_id: str, state: pb.State.ValueType) -> Hashable:
+        """Return a value that is equal for the backups of which only the newest is listed."""
+        verification = self._verified.get(backup_id)
+        if verification is not None and verification.is_damaged:
+            # Backups share data, so one lost object can damage many. None of them may hide another.
+            return backup_id
+        return format.series_of(backup_id), state, verification is not None
+
+
 class Catalog:
     """The backups as clients see them. Methods raise Unavailable if they need the store and cannot read it."""
 
@@ -61,7 +102,8 @@ class Catalog:
 
     async def list_backups(self, *, series: str = "", name: str = "") -> list[pb.Backup]:
         """Return the backups in order of ID. `series` and `name` narrow the search."""
-        return (await self.list_page(lambda header: True, series=series, name=name, limit=sys.maxsize))[0]
+        backups, _ = await self.list_page(lambda header: True, series=series, name=name, limit=sys.maxsize)
+        return backups
 
     async def list_page(
         self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
@@ -87,16 +129,15 @@ class Catalog:
             return await self._read_stored([key for key in ids if key > after], matches, limit)
 
         stored = await within(_TIMEOUT_SECONDS, read(), repository.where)
+        # A full page ends at its last stored backup. Tasks with later IDs belong to the next page.
         last = max(stored) if len(stored) >= limit else None
         found = {key: _describe_stored(key, each) async for key, each in cooperatively(stored.items())}
         for task_id in (before | self._list_changing()) & self._context.table.tasks.keys():
             task = self._runner.get(task_id)
-            if (
-                matches(task.source)
-                and after < task_id <= (last or task_id)
-                and series in ("", format.series_of(task_id))
-            ):
+            is_on_page = after < task_id and (last is None or task_id <= last)
+            if matches(task.source) and is_on_page and series in ("", format.series_of(task_id)):
                 found[task_id] = self.describe(task)
+                # The store may still have listed a backup whose deletion has finished since.
                 if found[task_id].state == pb.STATE_DELETING and task.ended:
                     del found[task_id]
         return [found[key] for key in sorted(found)], last is not None
@@ -122,39 +163,28 @@ class Catalog:
         # As in `list_page`, a task that has finished during the listing still describes its backup.
         changing = (before | self._list_changing()) & self._context.table.tasks.keys()
         tasks = {key: self._runner.get(key) for key in changing}
-        newest: dict[tuple[object, ...], tuple[int, str, Task | BackupHeader | CurveError]] = {}
-
-        def consider(key: str, source: Task | BackupHeader | CurveError) -> None:
-            if isinstance(source, Task):
-                state = _backup_state(source)
-                taken = source.source.created_ms
-            elif isinstance(source, BackupHeader):
-                state = pb.STATE_DONE
-                taken = source.created_ms
-            else:
-                state = pb.STATE_UNSPECIFIED
-                taken = 0
-            # Backups share data, so one lost object can damage many. None of them may hide another.
-            is_damaged = key in verified and verified[key].is_damaged
-            kind = (key,) if is_damaged else (format.series_of(key), state, key in verified)
-            if state != pb.STATE_DELETING and (kind not in newest or (taken, key) > newest[kind][:2]):
-                newest[kind] = taken, key, source
 
         # This part does not pause, because a backup that left the cache meanwhile would seem not to exist.
+        newest = _NewestOfEachKind(verified)
         for key, task in tasks.items():
-            consider(key, task)
+            newest.consider(key, task)
         keys = [*fresh, *verified]
         for series in known.by_series:
+            # Of the unverified and of the unreadable backups, one each is enough.
             unverified = (each.id for each in known.newest_first(series) if each.id not in verified)
             for ids in (unverified, known.refused_in(series)):
                 keys += islice((key for key in ids if key not in tasks), 1)
         for key in keys:
-            if key not in tasks and (stored := known.headers.get(key) or known.refusals.get(key) or fresh.get(key)):
-                consider(key, stored)
-        return [
-            _abridge(self.describe(each) if isinstance(each, Task) else _describe_stored(key, each), verified.get(key))
-            async for _, key, each in cooperatively(newest.values())
-        ]
+            stored = known.headers.get(key) or known.refusals.get(key) or fresh.get(key)
+            if stored and key not in tasks:
+                newest.consider(key, stored)
+
+        latest = []
+        async for each in cooperatively(newest.selected.values()):
+            source = each.source
+            backup = self.describe(source) if isinstance(source, Task) else _describe_stored(each.id, source)
+            latest.append(_abridge(backup, verified.get(each.id)))
+        return latest
 
     async def find(self, reference: str) -> pb.Backup:
         """Return the backup with an ID or a name of the form /volume@name or filesystem/directory@name."""
