@@ -339,6 +339,15 @@ groups:
     annotations:
       summary: An operation has not been completed ({{ $labels.reason }}).
       runbook_url: docs/troubleshooting/runbooks.md#curveoperationincomplete
+  - alert: CurveBackgroundLoopStuck
+    expr: curve_background_loops_hung > 0 or ignoring (cause) increase(curve_background_loop_failures_total{cause="unexpected"}[1h])
+      > 2
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: The background loop "{{ $labels.loop }}" of {{ $labels.pod }} hangs or keeps failing.
+      runbook_url: docs/troubleshooting/runbooks.md#curvebackgroundloopstuck
   - alert: CurveMetricsAbsent
     expr: up{curve_cluster!=""} == 0 or absent(curve_mds_leader)
     for: 10m

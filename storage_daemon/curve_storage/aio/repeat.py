@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -75,6 +75,7 @@ class _Round:
     now: Callable[[], float]
     progressed_at: float
     idle_blocks: int = 0
+    relayed: Sequence[LoopReport] = ()
 
     def stalled_seconds(self) -> float:
         return 0.0 if self.idle_blocks else self.now() - self.progressed_at
@@ -102,9 +103,12 @@ class _Loop:
             with suppress(ValueError):
                 _current_round.reset(token)
 
-    def report(self) -> LoopReport:
+    def reports(self) -> Iterator[LoopReport]:
+        """Yield the state of this loop, and what its round has relayed."""
         stalled = self.round.stalled_seconds() if self.round is not None else 0.0
-        return LoopReport(self.name, self.subject, stalled, stalled > self.hang_after, self.restart_helps)
+        yield LoopReport(self.name, self.subject, stalled, stalled > self.hang_after, self.restart_helps)
+        if self.round is not None:
+            yield from self.round.relayed
 
 
 class _FailureLog:
@@ -253,13 +257,19 @@ def idle() -> Iterator[None]:
         current.progressed_at = current.now()
 
 
+def relay_reports(reports: Sequence[LoopReport]) -> None:
+    """Report the loops of another process that the enclosing round supervises, until the next call or the round's end."""
+    if (current := _current_round.get()) is not None:
+        current.relayed = reports
+
+
 def loop_reports(event_loop: asyncio.AbstractEventLoop | None = None) -> list[LoopReport]:
     """Return the state of each loop that runs on `event_loop`, by default on the running one."""
     try:
         event_loop = event_loop or asyncio.get_running_loop()
     except RuntimeError:
         return []
-    return [loop.report() for loop in _running.get(event_loop, ())]
+    return [report for loop in _running.get(event_loop, ()) for report in loop.reports()]
 
 
 def failure_counts() -> dict[str, FailureCounts]:

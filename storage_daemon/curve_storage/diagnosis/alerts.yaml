@@ -527,6 +527,27 @@ CurveOperationIncomplete:
   impact: New volumes may be unavailable, or restored ones may differ from their backup.
   diagnosis: The alert's label `reason` is a [health reason](../reference/health-reasons.md).
 
+CurveBackgroundLoopStuck:
+  expr: |-
+    curve_background_loops_hung > 0
+    or ignoring (cause) increase(curve_background_loop_failures_total{cause="unexpected"}[1h]) > 2
+  for: 10m
+  severity: warning
+  summary: The background loop "{{ $labels.loop }}" of {{ $labels.pod }} hangs or keeps failing.
+  meaning: >-
+    A periodic task of a daemon has made no progress for 10 minutes, or has failed with an unexpected error at least
+    three times within an hour.
+  impact: >-
+    The task is not done. Depending on the loop, scheduled backups are not made, space is not freed or data is not
+    verified.
+  diagnosis: >-
+    The pod's `/healthz` names each loop that hangs, and what it works on. After an unexpected error, the log has the
+    event `a background loop failed unexpectedly` with a traceback. See
+    [Background loops](../how-to/monitor.md#background-loops).
+  remedy: >-
+    If other alerts report a disk or an outage, resolve those first, and the loop continues by itself. Otherwise save the
+    log, delete the pod so that it restarts, and report the bug.
+
 CurveMetricsAbsent:
   expr: up{curve_cluster!=""} == 0 or absent(curve_mds_leader)
   for: 10m

@@ -52,10 +52,13 @@ class LoopCollector(scraped.ScrapeCollector):
 
     def samples(self) -> Iterable[scraped.Sample]:
         hung = Counter(report.name for report in loop_reports() if report.is_hung)
-        for name, failures in failure_counts().items():
+        failures = failure_counts()
+        # A hung loop of a data process has no failure counts in the volume host.
+        for name in sorted(failures.keys() | hung.keys()):
             yield _HUNG.sample(hung[name], name)
-            yield _FAILURES.sample(failures.expected, name, "expected")
-            yield _FAILURES.sample(failures.unexpected, name, "unexpected")
+        for name, counts in failures.items():
+            yield _FAILURES.sample(counts.expected, name, "expected")
+            yield _FAILURES.sample(counts.unexpected, name, "unexpected")
 
 
 metrics.registry().register(LoopCollector())

@@ -267,6 +267,14 @@ CurveOperationIncomplete:
   - curve_cluster_health_reason{reason="restore_findings"}: 1
   quiet:
   - curve_cluster_health_reason{reason="no_pool"}: 1x20 stale
+CurveBackgroundLoopStuck:
+  firing:
+  - curve_background_loops_hung{loop="scrub"}: 1
+  - curve_background_loop_failures_total{loop="scrub",cause="unexpected"}: 0+1x240
+  quiet:
+  - curve_background_loops_hung{loop="scrub"}: 0 1x5 0x240
+  - curve_background_loop_failures_total{loop="scrub",cause="expected"}: 0+60x240
+  - curve_background_loop_failures_total{loop="scrub",cause="unexpected"}: 0x100 1x140
 CurveMetricsAbsent:
   firing:
   - up{job="another-product"}: 1

@@ -29,8 +29,9 @@ from curve_storage.telemetry.loops import LoopCollector, check_liveness
 DAY = 86400.0
 
 
-# VIRTUAL-BEGIN
 class _SkippingSelector(selectors.DefaultSelector):
+    """Advances the time instead of waiting, so that days pass at once and timers fire at exact times."""
+
     now = 0.0
 
     def select(self, timeout: float | None = None) -> Any:
@@ -54,7 +55,6 @@ def event_loop_policy() -> asyncio.AbstractEventLoopPolicy:
     return policy
 
 
-# VIRTUAL-END
 class Rounds:
     """A step that records when it is called, and raises the given errors in turn. None stands for success."""
 
@@ -115,6 +115,17 @@ async def test_wake_during_a_round_causes_exactly_one_more_round() -> None:
             wake.set()
         await asyncio.sleep(DAY)
     assert rounds.times == [0, 2, 10]
+
+
+async def test_wake_does_not_end_a_pause_that_it_may_not_end() -> None:
+    wake = asyncio.Event()
+    rounds = Rounds()
+    async with running(rounds, wake=wake, may_wake=lambda: len(rounds.times) > 1):
+        for pause in (1, 11):
+            await asyncio.sleep(pause)
+            wake.set()
+        await asyncio.sleep(1)
+    assert rounds.times == [0, 10, 12]
 
 
 async def test_outage_keeps_the_interval_and_is_logged_once_a_minute() -> None:
