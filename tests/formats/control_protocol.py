@@ -57,6 +57,7 @@ _VOLUME_REPORT = Report(
 _MOUNT_REPORT = Report(
     pid=21,
     stage=WorkerStage.STANDBY,
+    hung_loops={"flush": 601.5},
     lost="deleted",
     operations={"lookup": 22},
     directories={"directory": DirectorySummary(errors=23, claim=("namespace", "pvc", "pv"))},

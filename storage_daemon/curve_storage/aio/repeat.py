@@ -258,7 +258,7 @@ def idle() -> Iterator[None]:
 
 
 def relay_reports(reports: Sequence[LoopReport]) -> None:
-    """Report the loops of another process that the enclosing round supervises, until the next call or the round's end."""
+    """Report the loops of a process that the enclosing round supervises, until the next call or the round's end."""
     if (current := _current_round.get()) is not None:
         current.relayed = reports
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
@@ -17,6 +18,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import ClientSession, web
 
+from curve_csi.fs.node_mounts import NodeMounts
+from curve_csi.main import Driver
+from curve_csi.options import parse
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
 from curve_operator.runtime import process as operator_process
 from curve_storage.aio.repeat import HANG_AFTER_SECONDS
@@ -37,15 +41,15 @@ from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
 from curve_storage.startup.config import EtcdConfig
 from curve_storage.telemetry import logs
+from curve_storage.volumehost.block import orphans
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.daemon import VolumeHostDaemon
+from curve_storage.volumehost.fs.registry import MountRegistry
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.wire.token import Keyring
 from tests.support.dashboard import Environment
 from tests.support.hung_loops import seconds_later
 from tests.support.ports import free_ports
-from curve_storage.volumehost.block import orphans
-from curve_storage.volumehost.fs.registry import MountRegistry
 
 NOBODY = "127.0.0.1:1"
 """The address of every other component. Nothing listens there."""
@@ -143,6 +147,20 @@ async def volume_host(machine: Machine) -> None:
         await running
 
 
+async def csi_node_plugin(machine: Machine) -> None:
+    machine.hang_in(NodeMounts, "_release_unused")
+    # The paths of pytest's directories are too long for sockets.
+    with tempfile.TemporaryDirectory() as top:
+        line = f"node --endpoint=unix:{top}/block --fs-endpoint=unix:{top}/fs --node-id=n1 --node=n1=a"
+        options = [*line.split(), f"--mounts-dir={top}/mounts", f"--volumehost={top}/host", f"--http={machine.http}"]
+        driver = Driver(parse(options))
+        await driver.start()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await driver.stop()
+
+
 async def dashboard(machine: Machine) -> None:
     machine.hang_in(Monitor, "refresh")
     environment = Environment()
@@ -208,6 +226,7 @@ async def get(address: str, path: str) -> tuple[int, str]:
         (operator, "snapshot schedules", 503),
         (object_server, "volume growth", 200),
         (volume_host, "keeper check", 200),
+        (csi_node_plugin, "unused mounts", 200),
     ],
 )
 async def test_health_endpoint_names_the_loop_that_hangs(

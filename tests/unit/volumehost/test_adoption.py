@@ -15,6 +15,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import DeadlineExceeded, Unavailable
 from curve_storage.fuse import abi
 from curve_storage.fuse.handshake import MAX_WRITE, SessionParameters
+from curve_storage.telemetry.loops import check_liveness
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import MountState
@@ -175,3 +176,18 @@ async def test_slowly_stopping_process_is_killed_only_if_the_kernel_can_resend_i
     await resuming
 
     assert await stopping.was_killed() == is_killed
+
+
+# ---- Supervision after the adoption
+
+
+async def test_hung_loop_of_a_data_process_shows_on_the_hosts_health_endpoint(node: Node) -> None:
+    node.add_process(WorkerStage.SERVING).report.hung_loops = {"flush": 700.0}
+    await node.mount.resume()
+    async with asyncio.timeout(30):
+        while "hung" not in check_liveness().text:
+            await asyncio.sleep(0.01)
+    expected = f'ok\nhung: the loop "flush" of {node.mount.where} has made no progress for 700 s\n'
+    assert check_liveness() == (True, expected)
+    await node.mount.stop_supervising()
+    assert check_liveness() == (True, "ok\n")

@@ -66,6 +66,8 @@ class Report(MountSummary, kw_only=True):
     oldest: float = 0.0
     """The age of the oldest request in progress, in seconds. A mount reports 0."""
     statistics: SessionSummary | None = None
+    hung_loops: dict[str, float] = {}
+    """The seconds without progress of each background loop that hangs, by its name."""
 
     # For block volumes.
     path: str = ""

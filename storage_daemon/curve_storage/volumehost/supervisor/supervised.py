@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.aio.repeat import idle, repeat
+from curve_storage.aio.repeat import LoopReport, idle, relay_reports, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
 from curve_storage.fuse.handshake import SessionParameters
@@ -302,6 +302,13 @@ class SupervisedProcess(ABC):
 
     def _on_report(self, report: Report) -> None:
         self._observe(report)
+        # A data process has no health endpoint of its own.
+        relay_reports(
+            [
+                LoopReport(name, self.where, seconds, is_hung=True, restart_helps=False)
+                for name, seconds in report.hung_loops.items()
+            ]
+        )
         if report.stage is WorkerStage.STANDBY and self.process is not None:
             # No upgrade is in progress, so this process would stay on standby forever.
             self.process.kill()

@@ -28,6 +28,7 @@ import msgspec
 import uvloop
 
 from curve_storage import __version__
+from curve_storage.aio.repeat import loop_reports
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fuse.handshake import SessionParameters
@@ -406,6 +407,7 @@ class Worker(ABC):
             stalled=self._stall_reason,
             error=ErrorDetails.of(self._error) if self._error is not None else None,
             facts=self._facts,
+            hung_loops={loop.name: loop.stalled_seconds for loop in loop_reports() if loop.is_hung},
         )
         if (source := self._request_source()) is not None:
             report.inflight = source.inflight
