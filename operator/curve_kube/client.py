@@ -16,6 +16,7 @@ from curve_kube.connection import Connection, Request
 from curve_kube.objects import decoding
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.responses import MAX_OBJECT_BYTES, Expired, Status
+from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.telemetry import logs
 
@@ -304,6 +305,8 @@ class KubeClient:
     def _send(self, request: Request) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         if self._on_request is not None:
             self._on_request()
+        # A background loop that waits for one timeout after another must not get its process restarted.
+        note_progress()
         return self._connection.send(request)
 
 

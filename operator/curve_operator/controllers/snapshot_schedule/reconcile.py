@@ -31,7 +31,7 @@ from curve_operator.controllers.snapshot_schedule import abandoned, plan, retent
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status.publisher import merge_conditions
-from curve_storage.aio.repeat import note_progress, repeat
+from curve_storage.aio.repeat import repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.telemetry import logs
@@ -120,7 +120,6 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     classes: dict[str, plan.SnapshotClass] = {}
     covered: dict[str, list[str]] = {}
     for name in selection.class_names:
-        note_progress()
         # The snapshots of a class that is missing or invalid are kept.
         with suppress(NotFound, InvalidArgument):
             found, missing = await _get_classes(kube, name)
@@ -210,7 +209,6 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
             name = f"{namespace}/{resource.name}"
             log.error("failed to reconcile a snapshot schedule; retrying", schedule=name, exc_info=error)
         spent[namespace] += time.monotonic() - started
-        note_progress()
     FAILING_SCHEDULES.set(failing)
 
 
@@ -340,7 +338,6 @@ async def _attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> Curv
     """Attempt every change, so that one refusal does not affect the other PVCs, and return the first error."""
     errors = []
     for change in changes:
-        note_progress()
         try:
             await change()
         except CurveError as error:
