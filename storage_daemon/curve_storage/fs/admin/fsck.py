@@ -234,6 +234,7 @@ class FilesystemCheck:
         for ino, seq, file_slice in slices:
             assert file_slice.objects is not None
             if sharing.is_shared(self.partitions[ino >> INO_BITS], ino, file_slice):
+                # Check the objects of a shared slice only once.
                 visited = _VISITED_PREFIX + sharing.key_of(ino, file_slice.objects)
                 if self._kv_store.get(visited) is not None:
                     continue
@@ -245,6 +246,7 @@ class FilesystemCheck:
                 if self._claim(name).get(store_id) == file_slice.object_size(block) and not self._read_data:
                     continue
                 fault = await self._diagnose(store_id, name, file_slice, block)
+                # The file system is in use, so the slice and its objects may have been deleted since the export.
                 if fault and await self._slice_exists(ino, seq, file_slice):
                     start = file_slice.offset + block * OBJECT_SIZE
                     owner = "" if seq else " of a snapshot"

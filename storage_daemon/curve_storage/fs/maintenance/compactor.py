@@ -197,6 +197,7 @@ class Compactor:
             if added is not None:
                 removed = [seq for seq, _ in plan.removed]
                 command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
+                # If the reply is lost, the file may refer to the new objects, so they must not be deleted.
                 may_be_committed = True
                 reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY))
                 may_be_committed = not reply.errno
@@ -204,6 +205,7 @@ class Compactor:
         finally:
             self._objects.release(targets)
             if not may_be_committed:
+                # Let the uploads end first, or they could create an object again after its deletion.
                 if self._uploads:
                     await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)
                 with suppress(CurveError, TimeoutError):

@@ -74,7 +74,8 @@ async def move_unchanged(
                     await move_chunk(ino, index)
                 except Corruption as error:
                     damage = error
-        if not (after := page.next_after):
+        after = page.next_after
+        if not after:
             break
     if damage is not None:
         raise damage

@@ -159,6 +159,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
     if (refusal := session.rejection(header)) is not None:
         return CommandOutcome(refusal, {})
     silent = session.check_silence(partition.state, command)
+    # If the command is a retry, this is its cached reply.
     result = session.on_command(header, partition.state.clock)
     is_duplicate = result is not None
     if result is None:

@@ -10,7 +10,7 @@ from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -47,12 +47,21 @@ Problem = tuple[int, str]
 """The number of the affected inode, and a description of the inconsistency."""
 
 
+class _Tally(NamedTuple):
+    """A counter of an inode, and the value that the check has found for it."""
+
+    what: str
+    recorded: int
+    found: int
+
+
 def iter_pairs(partition: Partition, kind: bytes) -> Iterator[Pair]:
     """Yield all keys that start with `kind`, with their values."""
     start = kind
     while page := partition.scan(start, keys.prefix_end(kind), _SCAN_BATCH_SIZE):
         yield from page
-        start = page[-1][0] + b"\0"
+        last_key, _ = page[-1]
+        start = last_key + b"\0"
 
 
 def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tuple[int, int, Slice]]:
@@ -89,20 +98,14 @@ def iter_needed_slices(partition: Partition) -> Iterator[tuple[int, int, Slice]]
 
 def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
     """Return one path for each of these inodes that is reachable from the root. Scans all entries twice."""
-    places: dict[int, tuple[int, bytes]] = {}
-
-    def find(targets: set[int]) -> None:
-        for key, value in iter_pairs(partition, keys.POSITION) if targets else ():
-            if (ino := int.from_bytes(value[:8])) in targets:
-                places[ino] = int.from_bytes(key[1:9]), value[8:]
-
-    find(inos)
-    above: set[int] = set()
+    # Only directories record their parent, and no inode records its name.
+    places = _find_entries(partition, inos)
+    ancestors: set[int] = set()
     for ino, _ in places.values():
-        while ino not in above and (inode := _read_inode(partition, ino)) is not None:
-            above.add(ino)
+        while ino not in ancestors and (inode := _read_inode(partition, ino)) is not None:
+            ancestors.add(ino)
             ino = inode.parent
-    find(above)
+    places |= _find_entries(partition, ancestors)
     found = {}
     for ino in inos:
         at = ino
@@ -113,6 +116,23 @@ def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
         if at == ROOT_INO:
             found[ino] = b"/" + b"/".join(reversed(parts))
     return found
+
+
+def _find_entries(partition: Partition, inos: set[int]) -> dict[int, tuple[int, bytes]]:
+    """Return the parent and the name of one directory entry for each of these inodes that has any."""
+    if not inos:
+        return {}
+    found = {}
+    for key, value in iter_pairs(partition, keys.POSITION):
+        ino = int.from_bytes(value[:8])
+        if ino in inos:
+            found[ino] = _leading_number(key), value[8:]
+    return found
+
+
+def _leading_number(key: bytes) -> int:
+    """Return the first number of a key. Unlike `keys.first_number`, this accepts a key that is too short."""
+    return int.from_bytes(key[1:9])
 
 
 def find_problems(partition: Partition) -> Iterator[Problem]:
@@ -133,9 +153,11 @@ class _ConsistencyCheck:
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
-        self._inos = array("Q", (int.from_bytes(key[1:9]) for key, _ in iter_pairs(partition, keys.INODE)))
-        self._names, self._entries, self._directories = (array("I", [0]) * len(self._inos) for _ in range(3))
-        """For each inode, in sorted order: the names that refer to it, its entries and its subdirectories."""
+        self._inos = array("Q", (_leading_number(key) for key, _ in iter_pairs(partition, keys.INODE)))
+        # For each inode, at its index in `_inos`: how many names refer to it, and its entries and subdirectories.
+        self._names = array("I", [0]) * len(self._inos)
+        self._entries = array("I", [0]) * len(self._inos)
+        self._directories = array("I", [0]) * len(self._inos)
         self._unlinked: set[int] = set()
         self._rooted = {ROOT_INO}
         self._trash_links: Counter[int] = Counter()
@@ -147,17 +169,27 @@ class _ConsistencyCheck:
         self._snapshot_references: Counter[bytes] = Counter()
 
     def run(self) -> Iterator[Problem]:
+        # The order matters. Keys that refer to an inode, a quota directory or a shared slice are counted before its own
+        # key is compared with those counts.
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
-            (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
-            (keys.UNLINKED, self._check_unlinked), (keys.UNLINKED_INDEX, self._check_unlinked_index),
-            (keys.TRASH, self._check_trash), (keys.TRASHED_QUOTA_DIR, self._check_trash),
-            (keys.SLICE, self._check_slice), (keys.XATTR, self._check_inode_exists),
+            (keys.ENTRY, self._check_entry),
+            (keys.POSITION, self._check_position),
+            (keys.UNLINKED, self._check_unlinked),
+            (keys.UNLINKED_INDEX, self._check_unlinked_index),
+            (keys.TRASH, self._check_trash),
+            (keys.TRASHED_QUOTA_DIR, self._check_trash),
+            (keys.SLICE, self._check_slice),
+            (keys.XATTR, self._check_inode_exists),
             (keys.DELETED_DIR, self._check_inode_exists),
-            (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
-            (keys.SNAPSHOT, self._check_snapshot), (keys.SNAPSHOT_PAGE, self._count_holds),
-            (keys.CAPTURED, self._count_holds), (keys.SHARED, self._check_shared),
-            (keys.GARBAGE, self._check_garbage), (keys.SPACE, self._check_space),
-        )  # fmt: skip
+            (keys.INODE, self._check_inode),
+            (keys.QUOTA_DIR, self._check_quota_dir),
+            (keys.SNAPSHOT, self._check_snapshot),
+            (keys.SNAPSHOT_PAGE, self._count_holds),
+            (keys.CAPTURED, self._count_holds),
+            (keys.SHARED, self._check_shared),
+            (keys.GARBAGE, self._check_garbage),
+            (keys.SPACE, self._check_space),
+        )
         if self._index_of(ROOT_INO) is None and not self._partition.number:
             yield ROOT_INO, "the root directory is missing"
         for kind, step in steps:
@@ -166,7 +198,7 @@ class _ConsistencyCheck:
                     yield from step(key, value)
                 except (struct.error, msgspec.DecodeError) as error:
                     yield (
-                        int.from_bytes(key[1:9]),
+                        _leading_number(key),
                         f"the key {key.hex()}, or a key that it refers to, is unreadable: {error}",
                     )
         counted = [used for ino, used in self._used.items() if ino not in self._trashed_quota_dirs]
@@ -206,6 +238,7 @@ class _ConsistencyCheck:
                 child.ino,
                 f"the directory is an entry of inode {ino}, but records inode {child.parent} as its parent",
             )
+        # Only a quota directory itself, in the root directory, is charged differently from its parent.
         elif child.quota_dir != parent.quota_dir and (ino, child.quota_dir) != (ROOT_INO, child.ino):
             yield (
                 child.ino,
@@ -213,6 +246,7 @@ class _ConsistencyCheck:
             )
         elif self._partition.is_in_deleted_quota_dir(child) and ino == ROOT_INO:
             yield child.ino, "the record of the quota directory is missing"
+        # Positions are assigned in descending order.
         elif entry.position <= parent.next_position:
             yield ino, f"the listing position of the entry {name!r} will be assigned again"
 
@@ -251,6 +285,7 @@ class _ConsistencyCheck:
             yield ino, f"the inode is missing, but its key {key.hex()} still exists"
 
     def _check_slice(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        """Add a slice to the totals of inline and shared data. `_check_inode` checks the slice itself."""
         yield from self._check_inode_exists(key, value)
         ino, _, seq = keys.unpack(key, 3)
         file_slice = slices.decode_slice(value)
@@ -281,6 +316,7 @@ class _ConsistencyCheck:
                     yield ROOT_INO, f"page {page} of the snapshot {snapshot.name!r} is missing"
 
     def _count_holds(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        """Count the references to shared slices in a snapshot's page, or in a slice that a snapshot has captured."""
         if key.startswith(keys.SNAPSHOT_PAGE):
             page = snapshot_pages.decode(value)
             self._space[page.quota_dir].snapshot_metadata += len(value)
@@ -320,6 +356,7 @@ class _ConsistencyCheck:
             yield ino or ROOT_INO, f"the space usage is recorded as {recorded}, but is {found}"
 
     def _check_inode(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        """Check an inode against the keys that refer to it, and add it to the usage of its quota directory."""
         inode = decode_inode(value)
         partition = self._partition
         ino = inode.ino
@@ -331,35 +368,66 @@ class _ConsistencyCheck:
         being_removed = partition.is_in_deleted_quota_dir(inode)
         if not (inode.links or inode.trash_links) and ino not in self._unlinked:
             yield ino, "the inode has no links but is not queued for removal"
-        for _, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)) if being_removed else ():
-            self._space[inode.quota_dir].slice_records += slices.decode_slice(encoded).record_bytes
         # The counters of an inode are not maintained while its deleted quota directory is being removed.
         if being_removed:
+            for _, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
+                self._space[inode.quota_dir].slice_records += slices.decode_slice(encoded).record_bytes
             if inode.links and not self._names[at] and partition.get(keys.key(keys.DELETED_DIR, ino)) is None:
                 yield ino, "the inode's quota directory was deleted, but the inode is not queued for removal"
             return
-        if (inode.links or inode.open_unlinked) and not (ino == ROOT_INO and partition.number):
+        # Only partition 0 is charged for the root directory.
+        is_copy_of_root = ino == ROOT_INO and partition.number != 0
+        if (inode.links or inode.open_unlinked) and not is_copy_of_root:
             self._used[inode.quota_dir].bytes += inode.charged_bytes
             self._used[inode.quota_dir].files += inode.charged_files
-        is_being_restored = ino == inode.quota_dir and partition.get(keys.key(keys.RESTORE, ino)) is not None
-        links = self._names[at] + (ino == ROOT_INO or is_being_restored or ino in self._trashed_quota_dirs)
+        links = self._count_links(inode, at)
+        if inode.is_directory and links and not self._is_rooted(inode):
+            yield ino, "the directory's chain of parents does not lead to the root"
+        tallies = [
+            _Tally("links", inode.links, links),
+            _Tally("entries", inode.entries, self._entries[at]),
+            _Tally("trash entries", inode.trash_links, self._trash_links[ino]),
+            *self._tally_xattrs(inode),
+        ]
+        yield from self._check_slices_of(inode, tallies)
+        for tally in tallies:
+            if tally.recorded != tally.found:
+                yield ino, f"the inode records {tally.recorded} {tally.what}, but has {tally.found}"
+
+    def _count_links(self, inode: Inode, at: int) -> int:
+        """Return the link count that an inode should have. `at` is its index in `_inos`."""
+        ino = inode.ino
+        links = self._names[at]
+        is_being_restored = ino == inode.quota_dir and self._partition.get(keys.key(keys.RESTORE, ino)) is not None
+        if ino == ROOT_INO or is_being_restored or ino in self._trashed_quota_dirs:
+            # These directories have a link although no entry refers to them.
+            links += 1
         if inode.is_directory and links:
+            # Add its own "." and the ".." of each subdirectory.
             links += 1 + self._directories[at]
-            if not self._is_rooted(inode):
-                yield ino, "the directory's chain of parents does not lead to the root"
-        counts = [("links", inode.links, links), ("entries", inode.entries, self._entries[at])]
-        counts.append(("trash entries", inode.trash_links, self._trash_links[ino]))
+        return links
+
+    def _tally_xattrs(self, inode: Inode) -> list[_Tally]:
+        prefix = keys.key(keys.XATTR, inode.ino)
         name_bytes = xattr_bytes = 0
-        for name, content in iter_pairs(partition, keys.key(keys.XATTR, ino)):
-            name_bytes += len(name) - 8
-            xattr_bytes += attributes.xattr_size(name[9:], content)
-        counts.append(("bytes in extended attribute names", inode.xattr_list_size, name_bytes))
-        counts.append(("bytes in extended attributes", inode.xattr_bytes, xattr_bytes))
+        for key, content in iter_pairs(self._partition, prefix):
+            name = key.removeprefix(prefix)
+            # listxattr(2) ends each name with a zero byte.
+            name_bytes += len(name) + 1
+            xattr_bytes += attributes.xattr_size(name, content)
+        return [
+            _Tally("bytes in extended attribute names", inode.xattr_list_size, name_bytes),
+            _Tally("bytes in extended attributes", inode.xattr_bytes, xattr_bytes),
+        ]
+
+    def _check_slices_of(self, inode: Inode, tallies: list[_Tally]) -> Iterator[Problem]:
+        """Check the slices of a file, and add their totals to `tallies`."""
+        ino = inode.ino
         if not is_valid_preallocation(inode.preallocated):
             yield ino, "the preallocated ranges overlap, are out of order or are too many"
         stored = in_preallocated = 0
-        for place, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
-            _, chunk, seq = keys.unpack(place, 3)
+        for key, encoded in iter_pairs(self._partition, keys.key(keys.SLICE, ino)):
+            _, chunk, seq = keys.unpack(key, 3)
             file_slice = slices.decode_slice(encoded)
             self._space[inode.quota_dir].slice_records += file_slice.record_bytes
             if not file_slice.is_hole:
@@ -371,13 +439,11 @@ class _ConsistencyCheck:
                 or not (file_slice.is_hole or slices.is_valid_slice(self._partition, file_slice))
             ):
                 yield ino, f"slice {seq} of chunk {chunk} is invalid"
-        counts.append(("bytes in slices", inode.stored_bytes, stored))
-        counts.append(("bytes stored in preallocated ranges", inode.stored_in_preallocated, in_preallocated))
-        for what, recorded, found in counts:
-            if recorded != found:
-                yield ino, f"the inode records {recorded} {what}, but has {found}"
+        tallies.append(_Tally("bytes in slices", inode.stored_bytes, stored))
+        tallies.append(_Tally("bytes stored in preallocated ranges", inode.stored_in_preallocated, in_preallocated))
 
     def _is_rooted(self, directory: Inode) -> bool:
+        """Return whether a directory's chain of parents leads to the root, without a gap or a cycle."""
         way: set[int] = set()
         at: Inode | None = directory
         while at is not None and at.ino not in self._rooted and at.ino not in way:

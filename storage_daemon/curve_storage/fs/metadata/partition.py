@@ -288,6 +288,7 @@ class Partition:
             and self.reserving_session
             and (reserved := self.reservation(self.reserving_session, inode.quota_dir)) is not None
         ):
+            # Growth that a reservation covers was checked when the reservation was made.
             checked = checked and size > reserved.bytes
             reserved.bytes = max(0, reserved.bytes - size)
         if inode.quota_dir:
@@ -304,11 +305,13 @@ class Partition:
                 fail(errno.ENOSPC)
             self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)
             self.store_quota_dir(quota_dir)
+            # A quota directory in the trash no longer counts towards the file system's quota.
             if quota_dir.in_trash:
                 return
         self._charge(self.state.usage, 0, size, files, checked)
 
     def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:
+        """Add to the usage of one quota and, if `checked`, enforce its limits. `quota_dir` is 0 for the file system."""
         usage.bytes += size
         usage.files += files
         if checked and size > 0 and usage.bytes > MAX_QUOTA_USAGE:
@@ -321,6 +324,7 @@ class Partition:
         free_bytes -= sum(each.bytes - each.used_bytes for each in shares)
         free_files -= sum(each.files - each.used_files for each in shares)
         if free_bytes < 0 or free_files < 0:
+            # Leases may not need all of their shares, so have them recalled before failing.
             self.require_no_leases(quota_dir)
             fail(errno.ENOSPC)
         if free_bytes < sum([each.bytes for each in self.reservations_in(quota_dir)]):

@@ -190,11 +190,13 @@ class CacheHolders:
         if not (is_visible or may_be_retry):
             send_reply()
             return
+        # Count the acknowledgements that the reply waits for, plus one for the check at the end of this method.
         remaining = 1
 
         def count_down() -> None:
             nonlocal remaining
-            if not (remaining := remaining - 1):
+            remaining -= 1
+            if not remaining:
                 send_reply()
 
         for other, holder in self._holders.items():
@@ -206,6 +208,7 @@ class CacheHolders:
             for invalidation in awaited:
                 remaining += 1
                 invalidation.waiting.append(count_down)
+        # A new leader does not know what the mounts cached under its predecessor, and waits until that has expired.
         if now < self._inherited_until and any(other != session for other in self._inherited):
             asyncio.get_running_loop().call_later(self._inherited_until - now, count_down)
         else:

@@ -99,6 +99,7 @@ def has_neighbours(stores: Iterable[KeyReader], filesystem: int, quota_dir: int)
 
 
 def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int) -> bool:
+    """Return whether the stores have any other quota directory in use, or too many to examine."""
     for store in stores:
         for prefix in iter_prefixes(store):
             found = store.scan(prefix + keys.QUOTA_DIR, prefix + keys.prefix_end(keys.QUOTA_DIR), _MAX_EXAMINED)

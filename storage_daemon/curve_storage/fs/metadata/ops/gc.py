@@ -130,6 +130,8 @@ def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetG
     due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, before), limit)
     if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
         return due
+    # Writers are waiting for space, but a mount has stopped reporting. Also take the files of their directories that no
+    # silent mount is known to have open.
     silent = {session for session in reports if not sessions.is_alive(partition, session)}
     reported = min([now, *(time for session, time in reports.items() if session not in silent)])
     needed = (

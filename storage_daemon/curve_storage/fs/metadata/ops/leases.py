@@ -206,7 +206,11 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     files = 4 * _SHARE_FILES
     lease.last_seen = state.clock
     quota_dir = partition.get_quota_dir(lease.quota_dir)
-    for usage, within in [(state.usage, 0), *([(quota_dir.usage, quota_dir.ino)] if quota_dir else [])]:
+    # The limits of both the file system, which has the number 0, and the quota directory apply.
+    quotas = [(state.usage, 0)]
+    if quota_dir:
+        quotas.append((quota_dir.usage, quota_dir.ino))
+    for usage, within in quotas:
         others = [each for each in partition.leases_in(within).values() if each is not lease]
         if usage.max_bytes:
             promised = sum(each.bytes - each.used_bytes for each in others)
@@ -217,8 +221,8 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     lease.bytes = max(lease.bytes, lease.used_bytes + size // 4)
     lease.files = max(lease.files, lease.used_files + files // 4)
     grant = LeaseGrant(lease_id, lease.bytes, lease.files)
-    if need_inos and not (state.ino_counter + INO_RANGE_SIZE) >> INO_BITS:
-        grant.first_ino = partition.number << INO_BITS | state.ino_counter + 1
+    if need_inos and state.ino_counter + INO_RANGE_SIZE < 1 << INO_BITS:
+        grant.first_ino = (partition.number << INO_BITS) | (state.ino_counter + 1)
         state.ino_counter += INO_RANGE_SIZE
     return grant
 

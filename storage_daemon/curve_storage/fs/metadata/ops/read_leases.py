@@ -101,6 +101,7 @@ def acquire(partition: Partition, session_id: int, request: AcquireReadLease) ->
     if not lease_id and (len(table.leases) >= MAX_READ_LEASES or held >= MAX_READ_LEASES_PER_MOUNT):
         return ReadLeaseReply()
     contended = {each.range for each in table.contended if each.quota_dir == lease.quota_dir}
+    # Do not renew a lease that a change is waiting for.
     if not contended.isdisjoint(lease.ranges):
         return ReadLeaseReply()
     added = sorted(set(request.ranges) - contended - set(lease.ranges))
@@ -108,7 +109,8 @@ def acquire(partition: Partition, session_id: int, request: AcquireReadLease) ->
     if not lease.ranges:
         return ReadLeaseReply()
     if not lease_id:
-        lease_id = partition.state.last_lease_id = partition.state.last_lease_id + 1
+        partition.state.last_lease_id += 1
+        lease_id = partition.state.last_lease_id
     lease.last_seen = partition.state.clock
     table.leases[lease_id] = lease
     _store(partition, table)

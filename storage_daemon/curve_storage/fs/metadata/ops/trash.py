@@ -97,7 +97,9 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     expired += [each for each in quota_dirs if now - each.clock >= QUOTA_DIR_RETENTION_MS]
     if expired or not (files or quota_dirs):
         return expired, False
-    for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else ():
+    # Nothing has expired. Look for a quota directory that is gone, or whose trash exceeds its quota.
+    usages = partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else []
+    for key, value in usages:
         (ino,) = keys.unpack(key, 1)
         usage = decode_space(value)
         if not usage.trash_entries:
@@ -116,8 +118,10 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return [entry], True
-    if (excess := space.trash_to_purge(partition)) is None or (trash := excess.local) is None:
+    excess = space.trash_to_purge(partition)
+    if excess is None or excess.local is None:
         return [], True
+    trash = excess.local
     # Files go first, because a whole quota directory is the greater loss and may free much more than is needed.
     heads = [entry for ino in trash.with_files for entry in trash_entries.oldest_in(partition, ino, 1)]
     entries = _least_needed(partition, min(heads, key=lambda entry: entry.id).quota_dir) if heads else trash.quota_dirs
