@@ -45,6 +45,7 @@ def compare_findings(before: Sequence[Finding], after: Sequence[Finding], time: 
 
 
 def compare_states(before: ClusterState, after: ClusterState) -> Iterator[Entry]:
+    """Yield an entry for each change of the cluster's health, its MDS leader, or the nodes that use a volume."""
     if before.status is None or after.status is None:
         return
     if (health := after.status.health) != before.status.health:

@@ -68,6 +68,7 @@ class View:
 
 
 def create_view(monitor: Monitor, scope: Scope) -> View:
+    """Return what a user may see: everything, or only what concerns the PVCs in their namespaces."""
     if scope.cluster:
         return View(
             state=monitor.shown,
@@ -110,6 +111,7 @@ def _hide_error(record: _Failing) -> _Failing:
 
 
 def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterState:
+    """Return a state with only the volumes, snapshots, backups and events of a tenant's namespaces."""
     # Loads and findings are found by name, and NAMESPACE/CLAIM can equal someone else's FILESYSTEM/DIRECTORY.
     hidden = {volume.name for volume in state.volumes if not volume.belongs_to(namespaces)}
     volumes = [volume for volume in state.volumes if volume.name not in hidden]

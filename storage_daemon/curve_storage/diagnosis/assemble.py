@@ -94,6 +94,7 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
     stores = [volume for volume in state.volumes if volume.store]
     locations = {each.name: set(each.stores) for each in state.filesystems}
     for each in state.filesystems:
+        # A placement is a bitmap. That of a file system also includes the volumes of its stores.
         bits = int.from_bytes(each.placement, "little")
         # A store's volume is labeled FILESYSTEM[.NUMBER], and other file systems may use the same store.
         for store in stores:

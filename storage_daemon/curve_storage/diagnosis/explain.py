@@ -55,6 +55,7 @@ def explain(
     # A high latency is only an observation, which any other cause may explain.
     causes.sort(key=lambda cause: (cause.code == "high_latency", _VERDICTS.index(verdicts[cause.code]), rank(cause)))
     links = {link.name: link for link in _list_links(state, volume)}
+    # Go backwards, so that the most important cause of a link is stored last.
     for cause in reversed(causes):
         if link := entries()[cause.code].link:
             # A tenant may see the chain, so it has the summary without names.
@@ -64,6 +65,7 @@ def explain(
         verdict = min(verdicts.values(), key=_VERDICTS.index)
     else:
         verdict = "unknown" if any(link.state == "unknown" for link in links.values()) else "healthy"
+    # Folding puts effects below their causes. Each resulting group is then ranked by its most important member.
     positions = {cause.code: position for position, cause in enumerate(causes)}
     causes = fold(causes if namespaces is None else restrict(causes, [volume.name]))
     return Explanation(
@@ -78,7 +80,8 @@ def explain(
 
 def _find_volume(state: ClusterState, name: str, namespaces: Collection[str] | None) -> Volume:
     visible = [volume for volume in state.volumes if namespaces is None or volume.belongs_to(namespaces)]
-    by_name = {**{v.path: v for v in visible if v.path}, **{v.name: v for v in visible}}
+    # The name of a claim takes precedence over the equal path of another volume.
+    by_name = {volume.path: volume for volume in visible if volume.path} | {volume.name: volume for volume in visible}
     if volume := by_name.get(name) or by_name.get(f"{name}/"):
         return volume
     gap = find_listing_gap(state)
@@ -110,6 +113,7 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     unknown = {*state.unknown, *(state.kubernetes.unknown if state.kubernetes else ())}
 
     def link(name: str, detail: str, *parts: str, is_known: bool = True) -> Link:
+        """Return a healthy link, or an unknown one if any of the `parts` of the state could not be read."""
         if is_known and unknown.isdisjoint(parts):
             return Link(name, "ok", detail)
         return Link(name, "unknown", "The facts could not be collected.")

@@ -33,9 +33,11 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
     def is_affected(each: ReplicaSet) -> bool:
         return not lost.keys().isdisjoint(each.disks)
 
-    stopped = state.volumes_on(
-        lambda each: is_affected(each) and len(set(each.healthy) - lost.keys()) <= len(each.disks) // 2
-    )
+    def loses_quorum(each: ReplicaSet) -> bool:
+        survivors = set(each.healthy) - lost.keys()
+        return is_affected(each) and len(survivors) <= len(each.disks) // 2
+
+    stopped = state.volumes_on(loses_quorum)
     obstacle = _find_obstacle(state, lost)
     return Impact(
         target=target,
@@ -59,7 +61,9 @@ def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
     free = {disk.id: disk.capacity - disk.used for disk in usable}
     for each in state.replica_sets:
         leaving = [lost[member] for member in each.disks if member in lost]
-        for _ in range(each.copysets if leaving else 0):
+        if not leaving:
+            continue
+        for _ in range(each.copysets):
             members = [disks[member] for member in each.disks if member in disks and member not in lost]
             for source in leaving:
                 eligible = [disk for disk in usable if _may_replace(disk, source, members, each)]

@@ -36,6 +36,7 @@ def divide_latency(state: ClusterState, before: ClusterState, volume: Volume, ra
     else:
         estimates = {"object store": _estimate_store(state, before, volume, rates)}
         rest = "node and metadata"
+    # The estimates can add up to more than the measured latency, so each gets at most what the earlier ones left.
     layers = {}
     left = load.latency
     for name, seconds in estimates.items():
@@ -45,36 +46,44 @@ def divide_latency(state: ClusterState, before: ClusterState, volume: Volume, ra
 
 
 def _estimate_disks(state: ClusterState, before: ClusterState, volume: Volume, rates: Rates) -> dict[str, float]:
+    """Return the seconds that the volume's average request spends on chunkservers, by layer."""
     disks = {disk.id for disk in state.disks_of(volume)} & rates.disks.keys()
     if not disks:
         return {}
     ids = disk_ids(state)
-    seconds = {"read": 0.0, "write": 0.0}
+    # The time that the requests of all volumes spend on these disks, per second.
+    busy = {"read": 0.0, "write": 0.0}
     for target, labels, change in changes(before, state, "curve_chunkserver_io_seconds_count"):
-        if ids.get(target.name) in disks and labels["operation"] in seconds:
-            seconds[labels["operation"]] += change.get("curve_chunkserver_io_seconds_sum", 0.0)
+        if ids.get(target.name) in disks and labels["operation"] in busy:
+            busy[labels["operation"]] += change.get("curve_chunkserver_io_seconds_sum", 0.0)
     load = rates.claims[volume.name]
-    loads = [rates.disks[disk] for disk in disks]
-    read_share = load.read_iops / (sum(each.read_iops for each in loads) or 1) / load.iops
-    write_share = load.write_iops / (sum(each.write_iops for each in loads) or 1) / load.iops
-    syncing = min(sum(each.write_iops * (each.sync_latency or 0) for each in loads), seconds["write"])
+    disk_loads = [rates.disks[disk] for disk in disks]
+    all_reads = sum(each.read_iops for each in disk_loads) or 1
+    all_writes = sum(each.write_iops for each in disk_loads) or 1
+    # The volume gets its share of that time, which is then divided among its requests.
+    read_share = load.read_iops / all_reads / load.iops
+    write_share = load.write_iops / all_writes / load.iops
+    # Each write waits for one sync.
+    syncing = min(sum(each.write_iops * (each.sync_latency or 0) for each in disk_loads), busy["write"])
     return {
         "disk sync": write_share * syncing,
-        "disk read": read_share * seconds["read"],
-        "replication and queueing": write_share * (seconds["write"] - syncing),
+        "disk read": read_share * busy["read"],
+        "replication and queueing": write_share * (busy["write"] - syncing),
     }
 
 
 def _estimate_store(state: ClusterState, before: ClusterState, volume: Volume, rates: Rates) -> float:
     """Attribute the same fraction of the claim's latency to the store as of its whole file system's."""
-    in_store, in_mounts = (
-        sum(
+
+    def total_rate(metric: str) -> float:
+        return sum(
             change.get(metric, 0.0)
             for _, labels, change in changes(before, state, metric)
             if labels["filesystem"] == volume.filesystem
         )
-        for metric in ("curve_fs_store_request_seconds_sum", "curve_fs_request_seconds_sum")
-    )
+
+    in_store = total_rate("curve_fs_store_request_seconds_sum")
+    in_mounts = total_rate("curve_fs_request_seconds_sum")
     return (rates.claims[volume.name].latency or 0.0) * in_store / in_mounts if in_mounts else 0.0
 
 
@@ -101,9 +110,8 @@ def find_slowdowns(state: ClusterState, volume: Volume, rates: Rates, layers: di
             evidence += f". The slowest is {disk}"
             yield make_finding("disk_slow", f"disk/{disk.id}", evidence, [volume.name], name=disk.name)
         else:
-            yield claim_finding(
-                "object_store_slow" if layer == "object store" else "high_latency", volume.name, evidence
-            )
+            code = "object_store_slow" if layer == "object store" else "high_latency"
+            yield claim_finding(code, volume.name, evidence)
 
 
 def _cost(load: Load) -> float:

@@ -180,6 +180,7 @@ class _Facts:
         self._state = state
         self._is_stale = is_stale
         self._has_store = state.unknown.get("backups") != NO_BACKUP_STORE
+        # The parts of the state that could not be read. Kubernetes and the MDS both have a part "snapshots".
         self._gaps = {part for part, reason in state.unknown.items() if reason != NO_BACKUP_STORE}
         self._gaps |= {"volume_snapshots" if part == "snapshots" else part for part in objects.unknown}
         self._schedules = {claim.key: claim.schedules for claim in objects.claims}
@@ -189,11 +190,13 @@ class _Facts:
         self._copies = {each.volume_id: each for each in state.standby_copies}
 
     def is_listed(self, volume: Volume) -> bool:
+        """Return whether a volume gets a verdict. The volumes of object servers and unbound PVCs do not."""
         if self._state.kubernetes is None:
             return not volume.store
         return bool(volume.claim and (volume.path or volume.persistent_volume or "claims" in self._gaps))
 
     def assess(self, volume: Volume) -> Protection:
+        """Return the verdict on one volume."""
         points = [_to_point(each, volume) for each in self._volume_snapshots[volume.namespace, volume.claim]]
         points = [each for each in points if not each.is_inherited]
         requests = [each for each in points if each.kind == BACKUP]
@@ -235,6 +238,7 @@ class _Facts:
         )
 
     def _find_doubt(self, volume: Volume, backups: Sequence[Backup]) -> _Problem | None:
+        """Return why no verdict can be given on a volume, or None if one can."""
         if self._is_stale:
             return _Problem("the cluster does not answer")
         if missing := next((text for part, text in _SOURCES.items() if part in self._gaps), None):
@@ -246,6 +250,7 @@ class _Facts:
         return None
 
     def _assess_snapshot(self, volume: Volume, points: Sequence[RestorePoint]) -> Latest:
+        """Return the newest snapshot among a volume's VolumeSnapshots (`points`) and those that the MDS lists."""
         times = [each.time for each in points if each.kind == SNAPSHOT and each.state == "ready"]
         newest = max(times + [each.created for each in self._snapshots[volume.path]], default=None)
         # The MDS does not know the snapshots of shared files, so only their VolumeSnapshots reveal them.
@@ -264,23 +269,31 @@ class _Facts:
         usable = max((each for each in backups if each.is_usable), key=lambda each: each.created, default=None)
         time = usable.created if usable else None
         requests = [each for each in requests if time is None or each.time > time]
-        running = next((f"the next is at {each.percent}%" for each in backups if each.state == "running"), "")
-        running = running or ("the next is pending" if any(each.state == "pending" for each in requests) else "")
+        running = _describe_next_backup(backups, requests)
         schedule = next((each for each in schedules if each.kind == BACKUP and not each.suspended), None)
-        problems = [
-            *_find_failures(backups, usable, requests),
-            *_check_schedule(schedule, self._state.time),
-            *(() if time is None else _check_age(self._state.time - time, schedule)),
-        ]
+        problems = [*_find_failures(backups, usable, requests), *_check_schedule(schedule, self._state.time)]
+        if time is not None:
+            problems += _check_age(self._state.time - time, schedule)
         if problems:
             return Latest("warning", time, problems[0].note), problems[0]
-        if time is None and running:
+        if time is not None:
+            return Latest("ok", time, running), None
+        if running:
             return Latest("none", note="in progress"), _Problem("its first backup has not finished")
-        return (_NONE if time is None else Latest("ok", time, running)), None
+        return _NONE, None
+
+
+def _describe_next_backup(backups: Sequence[Backup], requests: Sequence[RestorePoint]) -> str:
+    """Return a note on the backup that is running or pending, or "" if there is none."""
+    for each in backups:
+        if each.state == "running":
+            return f"the next is at {each.percent}%"
+    return "the next is pending" if any(each.state == "pending" for each in requests) else ""
 
 
 def _has_only_unreadable(backups: Sequence[Backup]) -> bool:
     """Return whether a backup exists, but none can be read. A wrong keyring has this effect on intact backups."""
+    # A backup without a name is one that could not be read.
     return any(not each.name for each in backups) and not any(each.is_usable for each in backups)
 
 
@@ -291,7 +304,8 @@ def _find_failures(
     for each in backups:
         is_later = usable is None or each.created > usable.created
         # Backups share data, so older damage also concerns one that was neither made nor verified after its discovery.
-        if each.damaged and (is_later or (usable and each.verified > max(usable.created, usable.verified))):
+        was_found_later = usable is not None and each.verified > max(usable.created, usable.verified)
+        if each.damaged and (is_later or was_found_later):
             yield _Problem(
                 "a verification has found damage. A new backup uploads that data again", "needs a new backup"
             )

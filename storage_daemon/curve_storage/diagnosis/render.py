@@ -77,7 +77,9 @@ def render_findings(findings: Sequence[Finding]) -> RenderableType:
     parts: list[RenderableType] = [] if problems else [Text("No problems were found.", style="green")]
     for title, section in sections.items():
         if section:
-            parts += ["", Text(title, style="bold"), ""] if parts else []
+            # The first section needs no title.
+            if parts:
+                parts += ["", Text(title, style="bold"), ""]
             parts.append(_list_findings(section))
     if problems and not sections[""]:
         parts.insert(1, Text("\nNo problem of the cluster itself was found.", style="green"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.diagnosis.catalog import make_finding
 from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernetes, Pod, StorageClass
@@ -23,11 +23,17 @@ _BAD_CONDITIONS: Final = {
 CONDITION_CODES: Final = ("schedule_failing", "metadata_backup_failed", "resource_not_serving", "resource_not_ready")
 """The codes of the findings that are derived from a custom resource's status conditions."""
 
-_Problems = Iterator[tuple[str, str] | tuple[str, str, str]]
-"""The code and the evidence of each problem, in the order in which a claim meets them.
 
-A third item is its place, if that is a node or a pool.
-"""
+class _Problem(NamedTuple):
+    """A problem of a claim. `place` is node/NAME or pool/NAME if the cause is there, and otherwise empty."""
+
+    code: str
+    evidence: str
+    place: str = ""
+
+
+_Problems = Iterator[_Problem]
+"""The problems of a claim, in the order in which it meets them. Only the first is reported."""
 
 
 def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Finding]:
@@ -35,9 +41,11 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
     checker = _ClaimChecker(state, objects)
     for claim in objects.claims:
         if problem := next(checker.check(claim), None):
-            code, evidence, *places = problem
-            name = places[0].partition("/")[2] if places else claim.key
-            yield make_finding(code, f"claim/{claim.key}", evidence, [claim.key], name=name, places=places)
+            places = [problem.place] if problem.place else []
+            name = problem.place.partition("/")[2] if problem.place else claim.key
+            yield make_finding(
+                problem.code, f"claim/{claim.key}", problem.evidence, [claim.key], name=name, places=places
+            )
     for snapshot in objects.snapshots:
         if snapshot.error and not snapshot.ready:
             subject = f"{snapshot.namespace}/{snapshot.name}"
@@ -84,6 +92,7 @@ class _ClaimChecker:
         self._attachments: dict[str, list[Attachment]] = defaultdict(list)
         for attachment in objects.attachments:
             self._attachments[attachment.persistent_volume].append(attachment)
+        # Of several events with the same key, the latest is stored last.
         events = sorted(objects.events, key=lambda event: event.time)
         self._events = {(each.namespace, each.name, each.reason): each for each in events}
 
@@ -91,7 +100,7 @@ class _ClaimChecker:
         pods = self._pods.get(claim.key, [])
         if claim.deleting:
             if pods:
-                yield "claim_in_use", f"it is used by {format_names([pod.name for pod in pods])}"
+                yield _Problem("claim_in_use", f"it is used by {format_names([pod.name for pod in pods])}")
         elif claim.phase == "Pending":
             yield from self._check_unbound(claim, pods)
         else:
@@ -105,29 +114,34 @@ class _ClaimChecker:
         return event.message if event and event.time >= subject.created else ""
 
     def _check_unbound(self, claim: Claim, pods: list[Pod]) -> _Problems:
+        """Yield the reasons why a claim has no volume yet, from the most to the least specific."""
         if storage_class := self._classes.get(claim.storage_class):
             yield from self._check_driver(storage_class.provisioner)
             if NOT_PRIMARY in (message := self._find_event(claim, "ProvisioningFailed")):
-                yield "waiting_for_promotion", message
+                yield _Problem("waiting_for_promotion", message)
             yield from self._check_parameters(claim, storage_class)
             if storage_class.waits_for_consumer and not claim.selected_node and "pods" not in self._unknown:
                 if not pods:
-                    yield "waiting_for_consumer", f"class {storage_class.name} has the mode WaitForFirstConsumer"
-                yield from (("pod_unschedulable", f"pod {pod.name}: {pod.problem}") for pod in pods if pod.problem)
+                    yield _Problem(
+                        "waiting_for_consumer", f"class {storage_class.name} has the mode WaitForFirstConsumer"
+                    )
+                for pod in pods:
+                    if pod.problem:
+                        yield _Problem("pod_unschedulable", f"pod {pod.name}: {pod.problem}")
         elif not claim.storage_class:
-            yield "class_missing", "the PVC names no class, and has not been given a default one"
+            yield _Problem("class_missing", "the PVC names no class, and has not been given a default one")
         elif "classes" not in self._unknown:
-            yield "class_missing", f"there is no StorageClass {claim.storage_class}"
+            yield _Problem("class_missing", f"there is no StorageClass {claim.storage_class}")
         if message := self._find_event(claim, "ProvisioningFailed"):
-            yield "provisioning_failed", message
-        yield "claim_pending", "the PVC is Pending, and no error has been reported"
+            yield _Problem("provisioning_failed", message)
+        yield _Problem("claim_pending", "the PVC is Pending, and no error has been reported")
 
     def _check_driver(self, name: str) -> _Problems:
         if driver := self._drivers.get(name):
             if driver.ready_controllers == 0:
-                yield "controller_down", f"driver {name} has no ready controller pod"
+                yield _Problem("controller_down", f"driver {name} has no ready controller pod")
         elif name and "drivers" not in self._unknown:
-            yield "driver_missing", f"there is no CSIDriver {name}"
+            yield _Problem("driver_missing", f"there is no CSIDriver {name}")
 
     def _check_parameters(self, claim: Claim, storage_class: StorageClass) -> _Problems:
         if filesystem := storage_class.parameters.get("filesystem"):
@@ -135,56 +149,56 @@ class _ClaimChecker:
         elif "pools" not in self._unknown:
             pool = storage_class.parameters.get("pool") or DEFAULT_POOL
             if pool not in self._state.largest_volume:
-                yield "pool_missing", f"class {storage_class.name} uses the pool {pool}"
+                yield _Problem("pool_missing", f"class {storage_class.name} uses the pool {pool}")
             elif claim.size > self._state.largest_volume[pool]:
                 evidence = f"{format_size(claim.size)} does not fit into the pool {pool}"
                 if any(each.name == pool and 0 < each.capacity < claim.size for each in self._state.pools):
-                    yield "claim_too_large", evidence
-                yield "capacity_exhausted", evidence, f"pool/{pool}"
+                    yield _Problem("claim_too_large", evidence)
+                yield _Problem("capacity_exhausted", evidence, f"pool/{pool}")
 
     def _check_filesystem(self, name: str) -> _Problems:
         if name not in self._filesystems and "filesystems" not in self._unknown:
-            yield "filesystem_missing", f"the MDS lists no ready file system {name}"
+            yield _Problem("filesystem_missing", f"the MDS lists no ready file system {name}")
 
     def _check_volume(self, claim: Claim) -> _Problems:
         volume = self._volumes[claim.key]
         if claim.migrating:
-            yield "claim_migrating", "`kubectl curve migrate` holds the PVC's PersistentVolume"
+            yield _Problem("claim_migrating", "`kubectl curve migrate` holds the PVC's PersistentVolume")
         elif claim.phase == "Lost":
-            yield "volume_missing", "the PVC has lost its PersistentVolume"
+            yield _Problem("volume_missing", "the PVC has lost its PersistentVolume")
         elif volume.filesystem:
             yield from self._check_filesystem(volume.filesystem)
         elif volume.path and not volume.id and "volumes" not in self._unknown:
-            yield "volume_missing", f"the MDS lists no volume {volume.path}"
+            yield _Problem("volume_missing", f"the MDS lists no volume {volume.path}")
 
     def _check_pod(self, claim: Claim, pod: Pod) -> _Problems:
+        """Yield the reasons why a pod cannot use a bound claim: its node, the attachment, and then the mount."""
         if pod.node in self._failed_nodes:
-            yield "node_not_ready", f"pod {pod.name} is on node {pod.node}", f"node/{pod.node}"
+            yield _Problem("node_not_ready", f"pod {pod.name} is on node {pod.node}", f"node/{pod.node}")
         if pod.phase != "Pending":
             return
         if not pod.node:
             if pod.problem:
-                yield "pod_unschedulable", f"pod {pod.name}: {pod.problem}"
+                yield _Problem("pod_unschedulable", f"pod {pod.name}: {pod.problem}")
             return
         attachments = self._attachments[claim.persistent_volume]
         if not any(each.attached and each.node == pod.node for each in attachments):
             yield from self._check_driver(claim.driver)
         driver = self._drivers.get(claim.driver)
         if driver and driver.nodes is not None and pod.node not in driver.nodes:
-            yield (
-                "node_plugin_down",
-                f"pod {pod.name} needs driver {driver.name} on node {pod.node}",
-                f"node/{pod.node}",
+            yield _Problem(
+                "node_plugin_down", f"pod {pod.name} needs driver {driver.name} on node {pod.node}", f"node/{pod.node}"
             )
         is_exclusive = not any(mode.endswith("Many") for mode in claim.access_modes)
         for each in attachments:
             if each.node == pod.node and each.error:
-                yield "waiting_for_promotion" if NOT_PRIMARY in each.error else "attach_failed", each.error
+                code = "waiting_for_promotion" if NOT_PRIMARY in each.error else "attach_failed"
+                yield _Problem(code, each.error)
             elif each.node != pod.node and each.attached and is_exclusive:
                 evidence = f"pod {pod.name} is on node {pod.node}, but the volume is attached to node {each.node}"
                 if each.node in self._failed_nodes:
-                    yield "node_not_ready", evidence, f"node/{each.node}"
-                yield "attached_elsewhere", evidence
+                    yield _Problem("node_not_ready", evidence, f"node/{each.node}")
+                yield _Problem("attached_elsewhere", evidence)
         # The event may be about another volume of the pod, such as a ConfigMap.
         if f'"{claim.persistent_volume}"' in (message := self._find_event(pod, "FailedMount")):
-            yield "mount_failed", message
+            yield _Problem("mount_failed", message)

@@ -67,6 +67,7 @@ def _locate(code: str, disk: Disk | None, pool: str) -> tuple[str, list[str]]:
 
 
 def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
+    """Return the claims that a health reason concerns. If it names no volume, disk or pool, its code decides."""
     if reason.volumes or reason.code == "local_volumes_unavailable":
         return [volume.name for volume in state.volumes if volume.id in reason.volumes]
     if reason.disk:

@@ -99,9 +99,11 @@ def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator
 
 
 def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    """Report the disks whose syncs are slow, both in absolute terms and compared with the others in their pool."""
     loads = measure_disks(before, state)
     measured = [(disk, sync) for disk in state.disks if disk.id in loads and (sync := loads[disk.id].sync_latency)]
     for disk, sync in measured:
+        # Ignore a disk that has hardly synced at all, because its mean says little.
         total = sync * loads[disk.id].syncs * (state.time - before.time)
         if sync < _SLOW_SYNC_SECONDS or total < _MIN_SYNC_TOTAL_SECONDS:
             continue
@@ -114,11 +116,14 @@ def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Fin
 
 
 def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    """Report unreachable or full object stores, data that mounts cannot upload, and failing maintenance."""
+
     def report(code: str, labels: dict[str, str], evidence: str, node: str | None = None) -> Finding:
         name = labels["filesystem"]
         claims = _claims_in(state, name, node)
         return make_finding(code, f"filesystem/{name}", f"file system {name}: {evidence}", claims, name=name)
 
+    # Errors count only if the same node has transferred nothing to or from the store in the same period.
     working = {
         (target.node, labels["filesystem"], labels["store"])
         for target, labels, rates in changes(before, state, "curve_fs_store_bytes_total")
@@ -182,6 +187,7 @@ def _check_replications(state: ClusterState) -> Iterator[Finding]:
 
 
 def _check_ages(state: ClusterState) -> Iterator[Finding]:
+    """Report an old metadata backup, and certificates that expire soon."""
     backups = state.values("curve_metadata_backup_last_success_timestamp_seconds")
     if backups and (hours := (state.time - max(backups)) / 3600) > _STALE_BACKUP_HOURS:
         yield make_finding("backup_stale", "cluster", f"no backup has succeeded for {hours:.0f} hours")

@@ -21,14 +21,16 @@ def check_network(state: ClusterState, before: ClusterState, others: Sequence[Fi
         return
     if any(finding.code == "collecting_reports" for finding in others):
         return
-    symptoms = ("volume_stalled", "copyset_unavailable", "replica_behind")
-    causes = [f for f in others if f.code not in symptoms and (entries()[f.code].link or f.code == "pool_nearly_full")]
-    explained = {name for finding in causes for name in finding.claims}
+    explained = {name for finding in others if _can_explain_stall(finding) for name in finding.claims}
+
+    # First look for chunkservers that are cut off from each other. An ordinary election does not last for two states.
     leaderless = _find_leaderless(state) & _find_leaderless(before)
-    if claims := set(state.volumes_on(lambda each: not each.available and each.disks in leaderless)) - explained:
+    stalled = set(state.volumes_on(lambda each: not each.available and each.disks in leaderless))
+    if claims := stalled - explained:
         disks = format_names([str(disk) for disk in sorted({disk for disks in leaderless for disk in disks})])
         evidence = f"disks {disks} reach the MDS but elect no leaders, so they cannot reach each other, or they hang"
         yield make_finding("network_partition", "cluster", evidence, claims)
+    # Then look for nodes that are cut off from the chunkservers, among the volumes whose replicas are all healthy.
     explained.update(state.volumes_on(lambda each: not each.available or each.healthy != each.disks))
     for node, waiting in _find_unanswered(state, before).items():
         if claims := waiting - explained:
@@ -36,7 +38,15 @@ def check_network(state: ClusterState, before: ClusterState, others: Sequence[Fi
             yield make_finding("network_partition", f"node/{node}", evidence, claims)
 
 
+def _can_explain_stall(finding: Finding) -> bool:
+    """Return whether a finding names a cause of stalled I/O, rather than a symptom that a partition has too."""
+    if finding.code in ("volume_stalled", "copyset_unavailable", "replica_behind"):
+        return False
+    return bool(entries()[finding.code].link) or finding.code == "pool_nearly_full"
+
+
 def _find_leaderless(state: ClusterState) -> set[tuple[int, ...]]:
+    """Return the sets of disks whose copysets have no leader although all of their replicas are healthy."""
     return {each.disks for each in state.replica_sets if not each.available and each.healthy == each.disks}
 
 
@@ -45,6 +55,7 @@ def _find_unanswered(state: ClusterState, before: ClusterState) -> dict[str, set
     loads = measure_disks(before, state)
     ids = disk_ids(state)
     holding = {ids.get(scrape.target.name) for scrape, _, count in state.select("curve_wire_server_inflight") if count}
+    # A disk is responsive if it holds no request, or if it still completes syncs.
     responsive = {disk for disk, load in loads.items() if disk not in holding or load.syncs}
     busy = set(state.volumes_on(lambda each: not responsive.issuperset(each.disks)))
     # Requests also wait for space for a first segment, for a limit, and for the ownership of a shared volume.

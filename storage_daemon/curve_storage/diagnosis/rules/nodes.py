@@ -27,10 +27,12 @@ def check_nodes(state: ClusterState) -> Iterator[Finding]:
         # The MDS remembers a disk's error after its daemon has gone, and a new leader assumes that disks are online.
         elif disk.state != "error" and not state.replica_doubt:
             alive.add(disk.node)
+    # If no daemon at all could be scraped, the scrapes prove nothing, so believe Kubernetes.
     if all(scrape.error for scrape in state.scrapes):
         alive.update(node.name for node in objects.nodes if node.ready)
     not_ready = {node.name for node in objects.nodes if not node.ready} & {pod.node for pod in objects.pods}
-    for node in sorted((not_ready | {node for node, disks in silent.items() if disks[1:]}) - alive):
+    with_silent_disks = {node for node, disks in silent.items() if len(disks) > 1}
+    for node in sorted((not_ready | with_silent_disks) - alive):
         yield _report(state, node, silent[node], node in not_ready)
 
 
@@ -38,8 +40,10 @@ def _report(state: ClusterState, node: str, disks: list[Disk], is_not_ready: boo
     ids = {disk.id for disk in disks}
     signs = [f"Kubernetes reports {node} as not ready"] if is_not_ready else []
     if disks:
-        listed = f"disk{'s' if disks[1:] else ''} {format_names([str(each) for each in sorted(ids)])}"
+        noun = "disks" if len(disks) > 1 else "disk"
+        listed = f"{noun} {format_names([str(each) for each in sorted(ids)])}"
         signs.append(f"no heartbeats arrive from {listed} on {node}")
+    # A claim is affected if it has replicas on the node, is attached to it, or is needed by one of its pods.
     claims = state.volumes_on(lambda each: not ids.isdisjoint(each.disks))
     pods = state.kubernetes.pods if state.kubernetes else []
     wanted = {f"{pod.namespace}/{name}" for pod in pods if pod.node == node for name in pod.claims}
