@@ -51,15 +51,15 @@ def check_chunkserver(
     """
     online = context.monitor.online(record.id, now)
     state = context.monitor.servers.get(record.id)
-    silent = now - (state.last_seen if state else context.monitor.started)
-    holds = len(context.tables.copysets_of.get(record.id, ()))
+    silent_seconds = now - (state.last_seen if state else context.monitor.started)
+    copysets = len(context.tables.copysets_of.get(record.id, ()))
     moves = f"not being moved, because {obstacle}" if obstacle else "being moved"
-    what = f"its {holds} copysets are {moves}" if holds else "it holds no copysets"
+    recovery = f"its {copysets} copysets are {moves}" if copysets else "it holds no copysets"
     if state is not None and state.beat.disk is DiskState.ERROR:
         yield HealthReason(
             "disk_error",
             f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "
-            f"Replace it; {what}",
+            f"Replace it; {recovery}",
         )
     elif failing_disks.is_exempt_from_drain(record, context.now_ms()):
         yield HealthReason(
@@ -71,25 +71,26 @@ def check_chunkserver(
     elif failing_disks.is_failing(record) and record.admin != READWRITE:
         yield HealthReason(
             "disk_error",
-            f"{describe_failures(record)}. Replace it; {what}. If the disk is healthy, run: "
+            f"{describe_failures(record)}. Replace it; {recovery}. If the disk is healthy, run: "
             f"curve chunkserver activate {record.id}",
         )
-    elif online is not OnlineState.ONLINE and record.admin == PENDING and holds:
+    elif online is not OnlineState.ONLINE and record.admin == PENDING and copysets:
         yield HealthReason(
             "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",
-            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; "
-            f"{holds} copysets still lack its replica. Restart it if its disk is healthy",
+            f"{describe_server(record)} has sent no heartbeat for {silent_seconds:.0f} s and is being drained; "
+            f"{copysets} copysets still lack its replica. Restart it if its disk is healthy",
         )
     elif online is OnlineState.OFFLINE:
-        if record.admin == PENDING and not holds:
+        # A disk that has been drained is no longer needed.
+        if record.admin == PENDING and not copysets:
             return
         yield HealthReason(
             "chunkserver_offline",
-            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; "
-            f"{what}. Restart it, or drain it: curve chunkserver drain {record.id}",
+            f"{describe_server(record)} has sent no heartbeat for {silent_seconds:.0f} s and is considered "
+            f"offline; {recovery}. Restart it, or drain it: curve chunkserver drain {record.id}",
         )
     elif online is OnlineState.UNSTABLE:
-        left = max(0.0, context.config.heartbeat.offline_after - silent)
+        left = max(0.0, context.config.heartbeat.offline_after - silent_seconds)
         outlook = (
             f". Its replicas cannot be rebuilt, because {obstacle}"
             if obstacle
@@ -97,7 +98,8 @@ def check_chunkserver(
         )
         yield HealthReason(
             "chunkserver_unstable",
-            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s. Restart it{outlook if holds else ''}",
+            f"{describe_server(record)} has sent no heartbeat for {silent_seconds:.0f} s. "
+            f"Restart it{outlook if copysets else ''}",
         )
     elif state is not None and state.beat.disk is DiskState.FULL:
         todo = (

@@ -5,15 +5,22 @@ The MDS does not issue inode numbers, object names or mount IDs, so a restore ca
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state import key_records, restore_findings
-from curve_storage.mds.state.records import EtcdRecord, MountRecord
+from curve_storage.mds.state.records import EtcdRecord, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.inventory import PartitionInventory
+
+
+class _FoundPartition(NamedTuple):
+    copyset: CopysetKey
+    inventory: PartitionInventory
 
 
 def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord], list[EtcdRecord]]:
@@ -25,48 +32,58 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
     Returns:
         The records to store in etcd, and the records to delete from it.
     """
-    held: dict[int, list[tuple[CopysetKey, PartitionInventory]]] = {}
-    for key, partition in sorted(survey.partitions, key=lambda each: each[1].number):
-        held.setdefault(partition.filesystem, []).append((key, partition))
+    held: dict[int, list[_FoundPartition]] = {}
+    for copyset, partition in survey.partitions:
+        held.setdefault(partition.filesystem, []).append(_FoundPartition(copyset, partition))
     puts: list[EtcdRecord] = []
     deletes: list[EtcdRecord] = []
-    for filesystem_id, partitions in sorted(held.items()):
+    for filesystem_id, found in sorted(held.items()):
+        found.sort(key=lambda each: each.inventory.number)
+        partitions = [each.inventory for each in found]
         record = tables.filesystems.get(filesystem_id)
         mounts = [each for each in tables.mounts.values() if each.filesystem == filesystem_id]
-        if any(partition.dropped for _, partition in partitions):
+        if any(partition.dropped for partition in partitions):
+            # The file system was deleted after the backup. If the backup knows of the deletion, it simply continues.
             if record is not None and record.status != pb.FILESYSTEM_STATUS_DELETING:
-                puts.append(
-                    restore_findings.filesystem_deleted(filesystem_id, record.name, f"{record.store}/{record.prefix}")
-                )
+                location = f"{record.store}/{record.prefix}"
+                puts.append(restore_findings.filesystem_deleted(filesystem_id, record.name, location))
                 deletes += [*mounts, record]
             continue
-        ended = {mount for _, partition in partitions for mount in partition.ended}
-        alive = {mount for _, partition in partitions for mount in partition.mounts} - ended
+        ended = {mount for partition in partitions for mount in partition.ended}
+        alive = {mount for partition in partitions for mount in partition.mounts} - ended
         deletes += [each for each in mounts if each.id in ended]
         puts += [
             MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
         ]
-        found = {partition.number: key for key, partition in partitions}
-        copysets = _merge_copysets(() if record is None else record.partitions, found, sorted(survey.unreached))
-        stores = max((each.store_table for _, each in partitions), key=lambda data: StoreTable.decode(data).version)
-        key_record = max(each.key_record for _, each in partitions)
-        if record is None:
-            encrypted = any(each.encrypted for _, each in partitions)
-            puts.append(
-                restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record, encrypted=encrypted)
-            )
-            continue
-        # Partitions are formatted in order, and one that was found may be in use.
-        active = max(len(record.partitions) - record.pending_partitions, max(found) + 1)
-        updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
-        updated = key_records.merge(updated, key_record)
-        if StoreTable.decode(stores).version > StoreTable.decode(record.store_table).version:
-            updated = replace(updated, store_table=stores)
-        if record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
-            updated = replace(updated, status=pb.FILESYSTEM_STATUS_READY)
-        if updated != record:
-            puts.append(updated)
+        corrected = _correct_filesystem(filesystem_id, record, found, sorted(survey.unreached))
+        if corrected != record:
+            puts.append(corrected)
     return puts, deletes
+
+
+def _correct_filesystem(
+    filesystem_id: int, record: FilesystemRecord | None, found: list[_FoundPartition], skipped: list[CopysetKey]
+) -> EtcdRecord:
+    """Return a file system's record, updated from its partitions. Without a record, return a finding about it."""
+    partitions = [each.inventory for each in found]
+    copyset_of = {each.inventory.number: each.copyset for each in found}
+    copysets = _merge_copysets(() if record is None else record.partitions, copyset_of, skipped)
+    stores = max((each.store_table for each in partitions), key=lambda data: StoreTable.decode(data).version)
+    # Only partition 0 has the key record. The others report no bytes.
+    key_record = max(each.key_record for each in partitions)
+    if record is None:
+        encrypted = any(each.encrypted for each in partitions)
+        return restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record, encrypted=encrypted)
+    # Partitions are formatted in order, and one that was found may be in use.
+    active = max(len(record.partitions) - record.pending_partitions, max(copyset_of) + 1)
+    updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
+    updated = key_records.merge(updated, key_record)
+    if StoreTable.decode(stores).version > StoreTable.decode(record.store_table).version:
+        updated = replace(updated, store_table=stores)
+    # A file system that has been mounted must have been created completely.
+    if record.status == pb.FILESYSTEM_STATUS_CREATING and any(each.mounts or each.ended for each in partitions):
+        updated = replace(updated, status=pb.FILESYSTEM_STATUS_READY)
+    return updated
 
 
 def _merge_copysets(
@@ -79,5 +96,7 @@ def _merge_copysets(
     """
     known = dict(enumerate(recorded)) | found
     last = found[max(found)]
-    assumed = next((key for key in skipped if key[0] == last[0] and key not in known.values()), last)
+    last_pool, _ = last
+    in_same_pool = [(pool, number) for pool, number in skipped if pool == last_pool]
+    assumed = next((key for key in in_same_pool if key not in known.values()), last)
     return tuple(known.get(number, assumed) for number in range(max(known) + 1))

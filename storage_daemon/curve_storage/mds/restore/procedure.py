@@ -347,8 +347,10 @@ class RestoreProcedure:
         entry = facts.entry
         if entry.parent != TRASH_ID:
             entry = await self._assign_path(entry, facts.path)
-        if (end := max(map(chunk_ids.index_of, traces.found), default=-1) * SEGMENT_SIZE) >= entry.size:
-            entry = replace(entry, size=end + SEGMENT_SIZE)
+        # A segment beyond the recorded size shows that the volume has been extended.
+        last_segment_start = max(map(chunk_ids.index_of, traces.found), default=-1) * SEGMENT_SIZE
+        if last_segment_start >= entry.size:
+            entry = replace(entry, size=last_segment_start + SEGMENT_SIZE)
         if not traces.deleted:
             # A copyset with the segment of a failed allocation has missed the volume's later epochs.
             keys = {key for parts in traces.found.values() for key in parts}

@@ -116,8 +116,10 @@ class SegmentLayout:
         """
         tables = self._tables
         held = self._held.get(index, [])
-        present = [each] if (each := tables.segments_of(self._entry.id).get(index)) else []
+        current = tables.segments_of(self._entry.id).get(index)
+        present = [current] if current else []
         found = [self._rebuild(first) for first in self._found.get(index, ())]
+        # Start with the recorded segments. Those that the chunkservers have reported replace their records.
         segments = [*present, *(each.segment for each in held)]
         segments = [self._with_birth(each) for each in segments if each.first_chunk not in self._traces.found]
         segments += [each for each, is_usable in found if is_usable]
@@ -127,6 +129,7 @@ class SegmentLayout:
         records = self._assign(sorted(segments, key=_serial))
         records += [each.as_freed() for each, is_usable in found if not is_usable]
         self.incomplete.difference_update(each.first_chunk for each in records if isinstance(each, FreedSegmentRecord))
+        # Write only the difference between the old and the new records.
         keys = {each.key for each in records}
         recorded = [*present, *held, *(freed for each, _ in found if (freed := tables.find(each.as_freed())))]
         self.deletes += [each for each in recorded if each.key not in keys]

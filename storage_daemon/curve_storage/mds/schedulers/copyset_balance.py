@@ -155,6 +155,8 @@ class _Balancer:
         self._settled: dict[int, bool] = {}
 
     def plan(self) -> list[Step]:
+        # Three passes follow, the most urgent first: relieve full disks, fill empty ones, and even out the numbers of
+        # copysets. Each disk gives up at most one replica in all of them.
         fill = self._fill
         nodes = [node for node in self._shares if self._view.nodes[node].online]
         steps = self._pair(

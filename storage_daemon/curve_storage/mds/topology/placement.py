@@ -125,7 +125,9 @@ def _choose(
     rng: random.Random,
 ) -> PlacementCandidate:
     """Choose a member from a zone, preferring an unused server, then a low load, then a wider scatter."""
-    available = [c for c in zone if c not in chosen] if any(c.zone == zone[0].zone for c in chosen) else zone
+    available = zone
+    if any(member.zone == zone[0].zone for member in chosen):
+        available = [c for c in zone if c not in chosen]
     servers = {c.server for c in chosen if c.server}
     if servers:
         available = [c for c in available if c.server not in servers] or available
@@ -133,7 +135,11 @@ def _choose(
     equal = [c for c in available if load[c.id] / c.weight == least]
     if len(equal) > MAX_COMPARED:
         equal = rng.sample(equal, MAX_COMPARED)
-    return min(equal, key=lambda c: (-sum(other.id not in partners[c.id] for other in chosen), rng.random()))
+
+    def count_new_partners(candidate: PlacementCandidate) -> int:
+        return sum(member.id not in partners[candidate.id] for member in chosen)
+
+    return min(equal, key=lambda candidate: (-count_new_partners(candidate), rng.random()))
 
 
 def plan(

@@ -49,6 +49,7 @@ class PoolDeletion:
             await finish_deletion(context, pool)
 
     def _check_empty(self, pool: PoolRecord) -> None:
+        """Raise InUse or FailedPrecondition unless it is certain that the pool holds no data."""
         context = self._context
         tables = context.tables
         where = f"pool {pool.name}"

@@ -85,12 +85,14 @@ class PoolGrowth:
         )
 
     async def _grow(self, pool: PoolRecord, ids: list[int]) -> int:
+        """Add copysets to one pool, and return their number. `ids` are its active disks."""
         context = self._context
         tables = context.tables
         now = context.clock.monotonic()
         per_server = copysets_per_server(context.config, pool.place)
 
         def missing(servers: int) -> int:
+            """Return how many more copysets the pool should have with this number of disks."""
             wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
             return min(wanted, MAX_COPYSETS) - pool.copysets
 
@@ -131,12 +133,12 @@ class PoolGrowth:
         tables = context.tables
         added = 0
         number = _first_id(context, pool)
+        # One change of each transaction is needed for the pool's record.
         while batch := planned[added : added + MAX_CHANGES - 1]:
             async with context.topology_lock:
                 members = [tables.chunkservers[member] for each in batch for member in each]
-                if tables.pools.get(pool.id) != pool or any(
-                    m.admin != READWRITE or m.place != pool.place for m in members
-                ):
+                all_usable = all(member.admin == READWRITE and member.place == pool.place for member in members)
+                if tables.pools.get(pool.id) != pool or not all_usable:
                     break
                 records = []
                 for each in batch:

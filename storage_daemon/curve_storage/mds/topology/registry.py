@@ -363,7 +363,8 @@ class TopologyRegistry:
                 raise NotFound(
                     "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve chunkserver list"
                 )
-            if record.admin == admin and not (admin == READWRITE and (record.disk_failures or record.kept_ms)):
+            has_history_to_clear = admin == READWRITE and (record.disk_failures or record.kept_ms)
+            if record.admin == admin and not has_history_to_clear:
                 return
             copysets = len(self._context.tables.copysets_of.get(chunkserver, ()))
             if record.admin == RETIRED:

@@ -288,6 +288,7 @@ class SpaceLedger:
         self._changed.update(account.sources, account.shared)
 
     def _compute(self, entry: EntryRecord) -> Account:
+        """Decide what a volume is charged, which depends on whether it is deleted and on who needs its snapshots."""
         usage = self._usage_or_estimate(entry)
         snapshot_need = self._snapshot_need(entry)
         sources = frozenset(source for source, _ in entry.sources) - {entry.id}
@@ -298,6 +299,7 @@ class SpaceLedger:
         if snapshot_need is Need.TRASH:
             deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
         if entry.parent != TRASH_ID:
+            # A volume in use is charged its whole size, and what its snapshots hold in addition.
             charged = entry.size + usage.held
             limit = snapshot_space.limit_of(entry.size, entry.labels)
             if snapshot_need is Need.TRASH:
@@ -307,10 +309,12 @@ class SpaceLedger:
             shared = self._shared(entry)
             excess = min(usage.stored, charged - reclaimable) - entry.size
         elif snapshot_need is Need.IN_USE:
+            # The volume is deleted, but snapshots or clones that are in use still need a part of its data.
             reclaimable = 0 if self.is_purged(entry) else usage.unshared
             kept = max(0, usage.stored - usage.unshared - self._inherited(entry.id))
             charged = kept + reclaimable
         elif snapshot_need is Need.TRASH or not self.is_purged(entry):
+            # Only the trash needs the volume, so purging can free all of it.
             need = Need.TRASH
             charged = usage.stored
             reclaimable = usage.stored
@@ -318,9 +322,21 @@ class SpaceLedger:
             need = Need.NONE
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(
-            entry.pool, tenant_of(entry.owner, entry.labels), need, snapshot_need, charged, usage.held, reclaimable,
-            deleted_ms, sources, shared, limit, 0 if is_estimate else kept, excess, is_estimate,
-        )  # fmt: skip
+            pool=entry.pool,
+            tenant=tenant_of(entry.owner, entry.labels),
+            need=need,
+            snapshot_need=snapshot_need,
+            charged=charged,
+            held=usage.held,
+            reclaimable=reclaimable,
+            deleted_ms=deleted_ms,
+            sources=sources,
+            shared=shared,
+            limit=limit,
+            kept=0 if is_estimate else kept,
+            excess=excess,
+            is_estimate=is_estimate,
+        )
 
     def _awaits_measurement(self, entry: EntryRecord) -> bool:
         # A volume that is purged during a rollback stays incomplete, and is never measured.

@@ -355,20 +355,20 @@ class ClusterView:
         the eligible chunkservers, `TargetRank` decides. A disk that is too small is never chosen, because a full member
         or learner blocks writes.
         """
-        keep = [self.nodes[m] for m in remaining if m in self.nodes]
-        used_zones = {node.zone for node in keep}
-        used_servers = {node.server for node in keep if node.server}
+        remaining_nodes = [self.nodes[m] for m in remaining if m in self.nodes]
+        used_zones = {node.zone for node in remaining_nodes}
+        used_servers = {node.server for node in remaining_nodes if node.server}
         # The copyset can reach its number of zones only if each of its missing replicas gets an unused zone.
-        strict = group.zones - len(used_zones) >= group.replicas - len(keep)
-        size = max((max(node.per_copyset, node.size_of(group)) for node in keep), default=0)
-        least = min((node.size_of(group) for node in keep), default=0)
-        tried = self.failed_attempts.get(group.key, {})
+        strict = group.zones - len(used_zones) >= group.replicas - len(remaining_nodes)
+        size = max((max(node.per_copyset, node.size_of(group)) for node in remaining_nodes), default=0)
+        smallest_size = min((node.size_of(group) for node in remaining_nodes), default=0)
+        failures = self.failed_attempts.get(group.key, {})
         targets = self.targets(group.place)
         has_unused_zone = not targets.zones.keys() <= used_zones
 
         def rank(node: ChunkServerView) -> TargetRank:
             low_on_space = not self.has_free_space(node.id, size, 1)
-            penalties = tried.get(node.id, 0) + low_on_space
+            penalties = failures.get(node.id, 0) + low_on_space
             is_learner = node.id in group.learners
             return TargetRank(
                 penalty_tier=0 if is_learner else penalties // _PENALTIES_PER_TIER,
@@ -389,7 +389,11 @@ class ClusterView:
             if (strict and node.zone in used_zones) or node.id in group.members or node.id in group.stale_holders:
                 continue
             found = rank(node)
-            if found.low_on_space and found.needs_full_copy and self._is_too_small(node.id, least, group.chunks):
+            if (
+                found.low_on_space
+                and found.needs_full_copy
+                and self._is_too_small(node.id, smallest_size, group.chunks)
+            ):
                 continue
             if best is None or found < best:
                 best = found
