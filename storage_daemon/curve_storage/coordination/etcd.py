@@ -360,6 +360,7 @@ class EtcdClient:
                 unsent = True
             if not retryable:
                 raise error
+            # The request may have taken effect, so it must not be sent again.
             if not repeatable and not unsent:
                 raise Aborted(
                     f"etcd did not reply, so the outcome of the write is unknown ({error.what})",
@@ -375,6 +376,7 @@ class EtcdClient:
                     where=", ".join(target[0] for target in self._targets),
                     todo="Check that a majority of the etcd members are running and that their addresses are correct",
                 )
+            # Wait only after each member has been tried.
             if failures % len(self._targets) == 0:
                 await asyncio.sleep(min(remaining, backoff.next()))
 

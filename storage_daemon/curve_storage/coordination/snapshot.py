@@ -84,9 +84,12 @@ def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
         raise ValueError("the database has no key bucket")
     page = _BUCKET.unpack_from(bucket)[0]
     found: dict[bytes, bytes] = {}
-    for revision, value in _walk(file, size, page * size) if page else _walk(bucket, size, _BUCKET.size):
+    # A small bucket has no page of its own, and is stored inline after its header.
+    revisions = _walk(file, size, page * size) if page else _walk(bucket, size, _BUCKET.size)
+    for revision, value in revisions:
         pair = rpc.KeyValue.FromString(value)
         if len(revision) > _REVISION_KEY_SIZE:
+            # etcd marks a deletion with an extra byte after the revision.
             found.pop(pair.key, None)
         elif pair.key.startswith(prefix):
             found[pair.key] = pair.value

@@ -380,13 +380,14 @@ class FuseSession:
                     continue
                 self._end(error)
                 return
-            taken = taken + 1
+            taken += 1
             tries = 0
             fields: tuple[int, int, int, int] = _in_header(header)
             length, opcode, fuse_request_id, ino = fields
             if is_inherited or fuse_request_id & abi.RESEND_BIT:
                 self.statistics.resent += 1
             elif not self._seen_new_request and opcode not in _OUT_OF_ORDER:
+                # The kernel resends old requests first, so all that it will resend have now been read.
                 self._seen_new_request = True
                 self._pending_resent = set(inflight)
                 if self._must_fail_lost:

@@ -247,7 +247,8 @@ class Playground:
         state.save(self.directory, layout.state)
         return started
 
-    def _prepare(self, options: PlaygroundOptions) -> PlaygroundLayout:
+    def _load_or_create_state(self, options: PlaygroundOptions) -> state.PlaygroundState:
+        """Return the state of a new playground, or the stored one with those options applied that may change."""
         known = state.load(self.directory)
         if known is None:
             count = 3 if options.chunkservers is None else options.chunkservers
@@ -276,6 +277,11 @@ class Playground:
             known.file_cache = dict(options.file_cache)
         if options.fs_worker is not None:
             known.fs_worker = dict(options.fs_worker)
+        return known
+
+    def _prepare(self, options: PlaygroundOptions) -> PlaygroundLayout:
+        """Write the state and the configuration files, and stop the daemons that must restart for new settings."""
+        known = self._load_or_create_state(options)
         store = _prepare_backup_store(options.backup_store) if options.backup_store else known.backup_store
         keys = known.encryption_keys
         if options.encryption_keys is not None:
@@ -289,7 +295,8 @@ class Playground:
                 terminate([service])
         known.snapshotclone |= options.snapshotclone or bool(known.backup_store)
         adds_files = options.files and not known.metaservers
-        known.metaservers = options.metaservers if adds_files else known.metaservers
+        if adds_files:
+            known.metaservers = options.metaservers
         layout = PlaygroundLayout(self.directory, known)
         if known.volumehost and layout.socket_too_long:
             raise InvalidArgument(

@@ -347,6 +347,7 @@ class ReplicaDaemon:
         log.info("the server has stopped")
 
     async def _transfer_leaderships(self) -> None:
+        """Hand each group that this server leads to its most up-to-date peer, and wait at most `stop_timeout`."""
         host = self.host
         if host is None:
             return

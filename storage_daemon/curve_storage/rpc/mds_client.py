@@ -245,6 +245,11 @@ class _Method:
             raise
 
     async def _call_leader(self, request: Any, limit: float, wait_for_ready: bool) -> Any:
+        """Send a request to the MDS instances in turn, following their hints, until the leader answers.
+
+        It gives up after `limit` seconds. Without `wait_for_ready`, it also does so when the leader has refused the
+        request or every instance has failed once.
+        """
         group = self._group
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
@@ -265,6 +270,7 @@ class _Method:
             except NotLeader as error:
                 errors[address] = error
                 hint = error.leader
+                # If this client cannot reach the leader, let the instance that has answered pass the request on.
                 if hint in group.unreached and hint != address:
                     try:
                         return await self._relayed(address, hint, request, deadline - loop.time(), request_id)
@@ -276,6 +282,7 @@ class _Method:
                     continue
             except Unavailable as error:
                 errors[address] = error
+                # A connection error names the instance. Any other error was raised by the leader itself.
                 if error.where != f"MDS {address}":
                     refusal = error
             except DeadlineExceeded as error:
@@ -292,6 +299,7 @@ class _Method:
                 raise refusal
             following = group.next_address(address)
             group.current = address = following
+            # Every instance has failed at least once, so wait before the next attempt.
             if all(known in errors for known in group.addresses):
                 tried.clear()
                 time_left = deadline - loop.time()

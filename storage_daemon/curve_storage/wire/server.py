@@ -318,6 +318,7 @@ class ServerConnection(FrameConnection):
             else:
                 server.inflight += 1
                 server.inflight_bytes += payload_length
+                # Add 1, so that the value is not 0 even for a request without a payload.
                 self._reserved = payload_length + 1
                 return True
         if not oneway:

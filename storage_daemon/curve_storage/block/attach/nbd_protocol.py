@@ -174,6 +174,7 @@ class Negotiation:
         return used, bytes(out)
 
     def _step(self, data: memoryview, out: bytearray) -> int:
+        """Handle the client's flags or its next option. Return the bytes consumed, or 0 if more are needed."""
         if self._flags is None:
             if len(data) < 4:
                 return 0
@@ -225,6 +226,11 @@ class Negotiation:
             _reply(out, option, OptionReply.ERR_UNSUP)
 
     def _info(self, option: int, body: bytes, out: bytearray) -> None:
+        """Answer NBD_OPT_INFO or NBD_OPT_GO.
+
+        The body has the length of the name (u32), the name, the number of requested items (u16) and their types (u16
+        each).
+        """
         length = int.from_bytes(body[:4], "big")
         count = int.from_bytes(body[4 + length : 6 + length], "big")
         if len(body) != 6 + length + 2 * count:

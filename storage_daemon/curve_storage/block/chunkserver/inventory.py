@@ -26,10 +26,13 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     async for allocations in batches(copyset.allocations.volumes.copy().items(), _CHUNKS_PER_STEP):
         for chunk, volume in allocations:
             position = chunk % CHUNKS_PER_SEGMENT
-            if (part := parts.get((volume, chunk - position))) is None:
-                part = parts[volume, chunk - position] = SegmentPart(volume, chunk - position, 0, 0)
+            first_chunk = chunk - position
+            part = parts.get((volume, first_chunk))
+            if part is None:
+                part = parts[volume, first_chunk] = SegmentPart(volume, first_chunk, 0, 0)
             part.allocated |= 1 << position
-            part.written |= (chunk in written) << position
+            if chunk in written:
+                part.written |= 1 << position
             if generation := generations.get(chunk):
                 part.generations += ((position, generation),)
     inventory.segments = list(parts.values())

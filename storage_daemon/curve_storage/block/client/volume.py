@@ -441,6 +441,10 @@ class BlockVolume:
     # ---- Partial blocks
 
     async def _write_unaligned(self, offset: int, data: memoryview) -> None:
+        """Write a range that starts or ends within a block, by reading and rewriting those blocks.
+
+        All affected blocks are locked exclusively, because a concurrent write to them would be undone.
+        """
         end = offset + len(data)
         start, stop = offset & ~_BLOCK_MASK, (end + _BLOCK_MASK) & ~_BLOCK_MASK
         key, waits = self._range_lock.acquire_exclusive(start, stop)

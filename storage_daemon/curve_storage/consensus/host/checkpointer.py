@@ -43,6 +43,7 @@ class Checkpointer:
         self._report_full_wal()
 
     def _due(self, now: float) -> list[Group]:
+        """Return the groups that need a checkpoint: those that hold up the WAL, then those due by their policy."""
         host = self._host
         engine = host.engine
         due: list[Group] = []

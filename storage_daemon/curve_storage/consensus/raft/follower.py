@@ -133,6 +133,7 @@ class Follower:
         elif log.term(previous) != message.log_term:
             self._reject_append(message)
             return
+        # Skip the entries that this member already has, and truncate its log at the first that conflicts.
         start = 0
         if previous < log.last:
             for entry in entries:
@@ -145,6 +146,7 @@ class Follower:
         end = previous + len(entries)
         fresh = entries[start:] if start else entries
         if fresh:
+            # `extend` is faster than appending singly, but cannot handle a membership change.
             for entry in fresh:
                 if entry.kind == CONFIG:
                     for new_entry in fresh:
@@ -159,6 +161,7 @@ class Follower:
             log.commit = commit
         if self.verified > log.persisted:
             self.ack_due = True
+        # If nothing was appended, no write will trigger a reply, so reply now with what is already durable.
         if start == len(entries):
             self._acknowledged = min(self.verified, log.persisted)
             self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.lease_ns)

@@ -95,10 +95,12 @@ class MembershipChange:
     def next_step(self) -> Membership | None:
         """Return the next configuration to append to the log, or None if the change must wait or has finished."""
         log = self.log
+        # Take one step at a time, and only after this leader has committed an entry of its own term.
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None
         current = log.membership
         if current.outgoing:
+            # A joint membership is always completed, even if an earlier leader started it.
             return Membership(voters=current.voters, learners=current.learners, epoch=current.epoch + 1)
         if self.state != RUNNING:
             return None
@@ -113,6 +115,7 @@ class MembershipChange:
                 return Membership(voters=current.voters, epoch=current.epoch + 1)
             self.state = DONE
             return None
+        # New members join as learners. The joint membership follows when they have caught up.
         new = tuple(member_id for member_id in target if member_id not in current.voters)
         if set(new) != set(current.learners):
             return Membership(voters=current.voters, learners=new, epoch=current.epoch)

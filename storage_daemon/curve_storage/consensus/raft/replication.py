@@ -79,6 +79,7 @@ class Replication:
             previous = progress.next - 1
             term = log.term(previous)
             if term is None:
+                # The entry before the next one to send has been discarded.
                 progress.snapshot()
                 self.snapshots.append(SnapshotRequest(member_id))
                 return

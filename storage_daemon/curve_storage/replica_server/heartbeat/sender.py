@@ -197,9 +197,15 @@ class HeartbeatSender:
         return self.last_success is not None and next_one - self.last_success <= self._max_quiet_seconds
 
     def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
+        """Build the next heartbeat, and return it with the signature of each replica's report.
+
+        A full heartbeat reports all replicas. Any other reports only those whose signature differs from the one that
+        was last sent.
+        """
         copysets = self._copysets
         changed = self._host.take_changed_statuses()
         gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.newer
+        # Only a full heartbeat can tell the MDS that a replica is gone.
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
         self._beats += 1
         known = {} if full else self._sent
@@ -272,6 +278,7 @@ class HeartbeatSender:
         if group not in self._copysets.by_group:
             return
         status = self._host.status(group)
+        # The remaining orders are for the leader. They are obsolete if the membership has changed or is changing.
         if status.role is not Role.LEADER or order.epoch != status.membership.epoch or status.change == "running":
             return
         if order.kind == _Order.TRANSFER_LEADER:

@@ -262,6 +262,7 @@ class ChunkFile:
             self.bad.difference_update(range(block, block + count))
 
     def _fill_bits(self, block: int, count: int, value: bool) -> None:
+        """Set or clear the bits of `count` blocks: singly up to a byte boundary, then by whole bytes, then singly."""
         bitmap = self._bitmap
         end = block + count
         while block < end and block & 7:

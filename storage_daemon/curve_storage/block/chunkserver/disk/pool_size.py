@@ -98,11 +98,16 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     own = max(files, before.files if before else 0) * FILE_SIZE
     foreign = (disk.f_blocks - disk.f_bfree) * disk.f_frsize - own - log_bytes
     total = disk.f_blocks * disk.f_frsize
-    shared = before.is_shared if before else headroom.is_node_disk(root) or foreign > total * _MAX_FOREIGN_FRACTION
+    # Whether other programs use the file system too is decided only once.
+    if before is not None:
+        shared = before.is_shared
+    else:
+        shared = headroom.is_node_disk(root) or foreign > total * _MAX_FOREIGN_FRACTION
     percent = _AUTO_PERCENT if setting == "auto" else float(setting[:-1])
     size = int((free + own + log_bytes) * percent / 100) - (log_size if setting == "auto" else 0)
     if shared:
-        size = min(size, own + max(0, spare_bytes(root) - max(0, log_size - log_bytes)))
+        log_growth = max(0, log_size - log_bytes)
+        size = min(size, own + max(0, spare_bytes(root) - log_growth))
     if before is None or before.setting == setting:
         size = max(size, own)
     if size // FILE_SIZE < MIN_FILES:

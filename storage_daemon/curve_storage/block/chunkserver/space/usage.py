@@ -36,7 +36,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
             usage.allocated += CHUNK_SIZE
             if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
                 usage.unshared += CHUNK_SIZE
-        if (work := work + 1) >= _WORK_PER_STEP:
+        work += 1
+        if work >= _WORK_PER_STEP:
             work = 0
             await pause()
     for owner, usage in found.items():
@@ -53,6 +54,7 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     for layer in stack.layers:
         size = base if layer.file == stack.chunk else layer.size
         usage.stored += size
+        # No snapshot can refer to a layer that was created after it.
         if layer.birth > last_snapshot:
             unshared += size
     usage.unshared += unshared
@@ -61,6 +63,7 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     if base and stack.origin is None and stack.layers and stack.layers[-1].data:
         usage.allocated += base
         return work
+    # Otherwise, find out from which volume each block of the present contents is read.
     owners = _owners_of_source_files(copyset, stack)
     visible: defaultdict[int, int] = defaultdict(int)
     for file, blocks in copyset.layers.locate(stack.chunk, stack.volume, PRESENT, ALL_BLOCKS):
