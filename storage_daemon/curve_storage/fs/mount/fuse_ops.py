@@ -71,10 +71,12 @@ def _error(number: int) -> OSError:
 
 
 def _names(body: memoryview, start: int = 0) -> list[bytes]:
+    """Return the zero-terminated names that begin at `start` in a request. An empty string follows the last one."""
     return bytes(body[start:]).split(b"\0")
 
 
 def _time(seconds: int, nanoseconds: int) -> int:
+    """Return a timestamp in nanoseconds, limited to what an inode can store."""
     return max(-MAX_INT64, min(seconds * 10**9 + nanoseconds, MAX_INT64))
 
 
@@ -188,7 +190,7 @@ class FilesystemOperations(Operations):
         Another mount may have created it since the kernel's lookup. Unless it can be opened directly, ESTALE makes the
         kernel look it up again.
         """
-        flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
+        flags, mode, umask, open_flags = abi.CREATE_IN.unpack_from(body)
         name = _names(body, abi.CREATE_IN.size)[0]
         or_open = not flags & os.O_EXCL
         answer = self._cache.begin(request)
@@ -199,7 +201,7 @@ class FilesystemOperations(Operations):
                 raise
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
-            await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
+            await privileges.before_write(self._files, inode.ino, keeps_setid=not open_flags & abi.OPEN_KILL_SUIDGID)
             cut = SetAttributes(inode.ino, self._files.now(), size=0)
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, cut)
         opened = self._open_new(request, inode, flags)
@@ -245,12 +247,15 @@ class FilesystemOperations(Operations):
     async def _move(self, request: Request, source: int, target: int, names: list[bytes], flags: int) -> bytes:
         if flags & ~(abi.RENAME_NOREPLACE | abi.RENAME_EXCHANGE):
             raise _error(errno.EINVAL)
-        how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
-        command = Rename(source, names[0], target, names[1], self._files.now(), *how)
+        old_name = names[0]
+        new_name = names[1]
+        no_replace = bool(flags & abi.RENAME_NOREPLACE)
+        exchange = bool(flags & abi.RENAME_EXCHANGE)
+        command = Rename(source, old_name, target, new_name, self._files.now(), no_replace, exchange)
         self._listings.forget(source)
         self._listings.forget(target)
         reply = await self._metadata.execute(source, command, request.fuse_request_id)
-        moved = self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        moved = self._cache.on_renamed((source, old_name), (target, new_name), exchange=exchange)
         if moved in self._moved.parents:
             self._moved.parents[moved] = target
         await self._files.on_unlinked(reply.unlinked)
@@ -266,22 +271,29 @@ class FilesystemOperations(Operations):
         _, after, size = abi.IO_IN_START.unpack_from(body)
         if after >= _END_OF_LISTING:
             return b""
-        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), MAX_PAGE_ITEMS))
+        # Ask for as many entries as fit into the kernel's buffer if their names are short.
+        entry_size = _SHORT_ENTRY + (replies.ENTRY_SIZE if plus else 0)
+        limit = max(1, min(size // entry_size, MAX_PAGE_ITEMS))
         answer = self._cache.begin(request)
         if (known := self._listings.find(ino, after, size // abi.DIRENT.size)) is not None:
-            return replies.listing(known, size, plus=plus, encode=None)[0]
+            page, _ = replies.listing(known, size, plus=plus, encode=None)
+            return page
         reply = await self._metadata.query(ino, ListDirectory(ino, after, limit))
         assert reply.inode is not None
+        # "." and ".." have the first two positions, so a later page leaves them out.
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [
             (each.name, each.position, each.inode.ino, self._files.local_view(each.inode)) for each in reply.entries
         ]
         if reply.is_last and found:
             # The kernel always asks for one more page. No entry follows this position, so that needs no query.
-            found[-1] = found[-1][0], _END_OF_LISTING, found[-1][2], found[-1][3]
-        for *_, inode in found if plus else ():
-            if inode.ino in self._files.files:
-                await self._files.invalidate_stale_pages(inode)
+            last_name, _, last_ino, last_inode = found[-1]
+            found[-1] = (last_name, _END_OF_LISTING, last_ino, last_inode)
+        if plus:
+            # The kernel adopts these attributes, as after a lookup.
+            for _, _, _, inode in found:
+                if inode.ino in self._files.files:
+                    await self._files.invalidate_stale_pages(inode)
         entries: list[replies.ListingEntry] = [*dots, *found]
         page, count = replies.listing(
             entries, size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, answer)
@@ -311,11 +323,15 @@ class FilesystemOperations(Operations):
         return self._attributes(inode, answer, is_getattr=True)
 
     async def _setattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
+        fields = abi.SETATTR_IN.unpack_from(body)
+        # `valid` has a bit for each attribute that is to be changed.
+        valid, _, _, size, _, atime_s, mtime_s, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
         answer = self._cache.begin(request)
         if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
+        atime = _time(atime_s, atime_ns) if valid & _ATIME else None
+        mtime = _time(mtime_s, mtime_ns) if valid & _MTIME else None
         command = SetAttributes(
             ino,
             now,
@@ -323,8 +339,8 @@ class FilesystemOperations(Operations):
             uid if valid & _UID else None,
             gid if valid & _GID else None,
             size if valid & _SIZE else None,
-            now if valid & _ATIME_NOW else _time(atime, ans) if valid & _ATIME else None,
-            now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
+            now if valid & _ATIME_NOW else atime,
+            now if valid & _MTIME_NOW else mtime,
         )
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
         if self._files.announce_version(inode):
@@ -348,19 +364,25 @@ class FilesystemOperations(Operations):
         return errno.ENODATA if value is None else _xattr_reply(value, body)
 
     async def _listxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        names = (
-            [] if self._cache.has_no_xattrs(ino) else (await self._files.get_xattr(ino, None) or b"").split(b"\0")[:-1]
-        )
-        return _xattr_reply(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
+        if self._cache.has_no_xattrs(ino):
+            return _xattr_reply(b"", body)
+        listed = await self._files.get_xattr(ino, None) or b""
+        # Each name ends with a zero byte, and only root may see the namespace "trusted".
+        names = listed.split(b"\0")[:-1]
+        visible = [name + b"\0" for name in names if request.uid == 0 or not name.startswith(b"trusted.")]
+        return _xattr_reply(b"".join(visible), body)
 
     async def _setxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        (size, flags), start, more = abi.SETXATTR_IN.unpack_from(body), abi.SETXATTR_IN.size, 0
+        # The body has a header, an extension if that was negotiated, the name and the value.
+        size, flags = abi.SETXATTR_IN.unpack_from(body)
+        name_start = abi.SETXATTR_IN.size
+        extended_flags = 0
         if self.granted & Init.SETXATTR_EXT:
-            more = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0]
-            start = start + abi.SETXATTR_IN_EXT.size
+            extended_flags = abi.SETXATTR_IN_EXT.unpack_from(body, name_start)[0]
+            name_start += abi.SETXATTR_IN_EXT.size
         value = bytes(body[len(body) - size :])
-        drop = bool(more & abi.SETXATTR_ACL_KILL_SGID)
-        command = SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        drop_setgid = bool(extended_flags & abi.SETXATTR_ACL_KILL_SGID)
+        command = SetXattr(ino, _xattr_name(body, name_start), value, self._files.now(), flags, drop_setgid)
         if command.name.startswith(WARMUP_PREFIX):
             raise _error(errno.EPERM)
         try:
@@ -410,6 +432,7 @@ class FilesystemOperations(Operations):
 
     async def _flush(self, request: Request, ino: int, body: memoryview) -> bytes:
         handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
+        # close(2) releases the locks even if the flush fails. Compiled code cannot await that in a `finally` block.
         failure: Exception | None = None
         try:
             if may_write(handle):
@@ -441,9 +464,11 @@ class FilesystemOperations(Operations):
     ) -> None:
         if int(mode) & ~int(_CLEARING | abi.Fallocate.KEEP_SIZE):
             raise _error(errno.EOPNOTSUPP)
-        how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
+        clear = bool(mode & _CLEARING)
+        keep_size = bool(mode & abi.Fallocate.KEEP_SIZE)
+        preallocate = not mode & abi.Fallocate.PUNCH_HOLE
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
-        command = Allocate(inode, offset, length, *how, self._files.now(), not mode & abi.Fallocate.PUNCH_HOLE)
+        command = Allocate(inode, offset, length, clear, keep_size, self._files.now(), preallocate)
         await self._files.flush_and_execute(request.fuse_request_id, command)
 
     async def _lseek(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -459,9 +484,11 @@ class FilesystemOperations(Operations):
         return handle, kind, FileLock(self._locks.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
 
     async def _getlk(self, request: Request, ino: int, body: memoryview) -> bytes:
-        found = await self._locks.find_conflict(ino, self._decode_lock(body)[2])
+        _, _, wanted = self._decode_lock(body)
+        found = await self._locks.find_conflict(ino, wanted)
         if found is None:
             return abi.LK_OUT.pack(0, 0, fcntl.F_UNLCK, 0)
+        # The PID of a process on another node would mean nothing here.
         pid = found.pid if found.session == self._locks.session else 0
         return abi.LK_OUT.pack(found.start, found.last, fcntl.F_WRLCK if found.exclusive else fcntl.F_RDLCK, pid)
 
@@ -471,8 +498,10 @@ class FilesystemOperations(Operations):
             # Only SETLKW requests can be interrupted.
             unlock = self._locks.unlock(ino, lock)
             await (run_uninterrupted(unlock) if wait else unlock)
+        elif wait:
+            await self._locks.acquire_blocking(ino, handle, lock)
         else:
-            await (self._locks.acquire_blocking if wait else self._locks.acquire_nonblocking)(ino, handle, lock)
+            await self._locks.acquire_nonblocking(ino, handle, lock)
         return b""
 
     async def _setlkw(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -518,8 +547,8 @@ def _encode_open_reply(handle: int, flags: int, *, keep: bool) -> bytes:
     Appends bypass it because only the metaserver knows where they land. O_DIRECT handles are marked too: otherwise,
     after a failed extending write, the kernel truncates the file to the size it has cached, which may be out of date.
     """
-    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if bypasses_cache(flags) else 0)
-    return abi.OPEN_OUT.pack(handle, how, 0)
+    open_flags = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if bypasses_cache(flags) else 0)
+    return abi.OPEN_OUT.pack(handle, open_flags, 0)
 
 
 def _xattr_name(body: memoryview, start: int) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.errors import Corruption
 from curve_storage.fs.maintenance.view import View
@@ -31,6 +31,21 @@ ITEMS_PER_PAGE: Final = 256
 BYTES_PER_PAGE: Final = 128 * KiB
 
 
+class _Name(NamedTuple):
+    """A directory entry. `parent` is the index of its directory among the inodes of the snapshot."""
+
+    ino: int
+    parent: int
+    name: bytes
+
+
+class _PendingItem(NamedTuple):
+    """An inode or a hard link that has yet to be yielded, with the inode number by which it is ordered."""
+
+    ino: int
+    item: TreeItem
+
+
 class TreeReader:
     """Reads the metadata of one directory tree for a snapshot, breadth first, and adds its totals to `tree`.
 
@@ -49,6 +64,7 @@ class TreeReader:
         self._directories: deque[tuple[int, int]] = deque()
         """The inode numbers and indexes of the directories that are yet to be listed."""
         self._linked: dict[int, int] = {}
+        """The index of each file with several names that has been seen, by its inode number."""
 
     async def pages(self) -> AsyncIterator[list[StoredItem]]:
         """Yield the directory tree's metadata in pages that each fit into one metaserver command.
@@ -68,39 +84,47 @@ class TreeReader:
                 size += len(encode(item)) + (item.length if isinstance(item, InlineReference) else 0)
         yield page
 
-    async def _list_names(self) -> AsyncIterator[list[tuple[int, int, bytes]]]:
-        """Yield sorted batches of (inode number, index of the parent, name)."""
-        yield [(self._top, 0, b"")]
+    async def _list_names(self) -> AsyncIterator[list[_Name]]:
+        """Yield batches of the names in this partition, each sorted by inode number.
+
+        The caller must pass each batch to `_read_inodes`, which finds the directories that are listed next.
+        """
+        yield [_Name(self._top, parent=0, name=b"")]
         while self._directories:
             parents = dict(self._directories.popleft() for _ in range(min(len(self._directories), MAX_PAGE_ITEMS)))
             async for pairs in self._view.read(_ranges(keys.POSITION, parents)):
+                # The key starts with the directory's inode number. The value is the entry's inode number and name.
                 names = [
-                    (int.from_bytes(entry[:8]), parents[keys.unpack(key, 1)[0]], entry[8:]) for key, entry in pairs
+                    _Name(ino=int.from_bytes(entry[:8]), parent=parents[keys.first_number(key)], name=entry[8:])
+                    for key, entry in pairs
                 ]
-                self.partitions.update(ino >> INO_BITS for ino, _, _ in names)
-                yield sorted(each for each in names if each[0] >> INO_BITS == self._view.partition)
+                self.partitions.update(each.ino >> INO_BITS for each in names)
+                yield sorted(each for each in names if each.ino >> INO_BITS == self._view.partition)
 
-    async def _read_inodes(self, names: list[tuple[int, int, bytes]]) -> AsyncIterator[StoredItem]:
+    async def _read_inodes(self, names: list[_Name]) -> AsyncIterator[StoredItem]:
+        """Yield the inodes or hard links of a batch of names with their slices, and then their extended attributes."""
         inodes: dict[int, Inode] = {}
-        async for pairs in self._view.read(_ranges(keys.INODE, {ino for ino, _, _ in names})):
-            inodes.update((keys.unpack(key, 1)[0], decode_inode(value)) for key, value in pairs)
-        pending: deque[tuple[int, TreeItem]] = deque()
+        async for pairs in self._view.read(_ranges(keys.INODE, {each.ino for each in names})):
+            inodes.update((keys.first_number(key), decode_inode(value)) for key, value in pairs)
+        pending: deque[_PendingItem] = deque()
         indexes: dict[int, int] = {}
         for ino, parent, name in names:
             if ino not in inodes:
                 raise Corruption(f"cannot take the snapshot: inode {ino} is missing", todo="Run `curve fs fsck`")
+            is_nested_quota_dir = ino != self._top and inodes[ino].quota_dir == ino
             if ino in self._linked:
-                pending.append((ino, TreeLink(self._linked[ino], parent, name)))
-            elif ino == self._top or inodes[ino].quota_dir != ino:
+                pending.append(_PendingItem(ino, TreeLink(self._linked[ino], parent, name)))
+            elif not is_nested_quota_dir:
                 indexes[ino] = self._tree.inodes
-                pending.append((ino, self._add_inode(inodes[ino], parent, name)))
+                pending.append(_PendingItem(ino, self._add_inode(inodes[ino], parent, name)))
         self._tree.usage.files += len(pending)
         # Slices follow their inode directly, so that a restore usually stores each inode only once.
         async for pairs in self._view.read(_ranges(keys.SLICE, indexes)):
             for key, value in pairs:
-                (ino, _, seq), file_slice = keys.unpack(key, 3), decode_slice(value)
-                while pending and pending[0][0] <= ino:
-                    yield pending.popleft()[1]
+                ino, _, seq = keys.unpack(key, 3)
+                file_slice = decode_slice(value)
+                while pending and pending[0].ino <= ino:
+                    yield pending.popleft().item
                 if file_slice.objects is not None:
                     self._tree.object_bytes += file_slice.length
                 if file_slice.data:
@@ -111,7 +135,9 @@ class TreeReader:
             yield item
         async for pairs in self._view.read(_ranges(keys.XATTR, (ino for ino in indexes if inodes[ino].xattr_bytes))):
             for key, value in pairs:
-                yield TreeXattr(indexes[keys.unpack(key, 1)[0]], key[9:], value)
+                ino = keys.first_number(key)
+                attribute_name = key.removeprefix(keys.key(keys.XATTR, ino))
+                yield TreeXattr(indexes[ino], attribute_name, value)
 
     def _add_inode(self, inode: Inode, parent: int, name: bytes) -> TreeInode:
         index = self._tree.inodes
@@ -130,10 +156,10 @@ class TreeReader:
 
 def _ranges(kind: bytes, inos: Iterable[int]) -> list[KeyRange]:
     """Return the ranges of one kind of key for these inodes. Consecutive inodes share a range, which saves seeks."""
-    runs: list[list[int]] = []
+    runs: list[range] = []
     for ino in sorted(inos):
-        if runs and runs[-1][1] == ino:
-            runs[-1][1] += 1
+        if runs and runs[-1].stop == ino:
+            runs[-1] = range(runs[-1].start, ino + 1)
         else:
-            runs.append([ino, ino + 1])
-    return [(keys.key(kind, start), keys.key(kind, end)) for start, end in runs]
+            runs.append(range(ino, ino + 1))
+    return [(keys.key(kind, run.start), keys.key(kind, run.stop)) for run in runs]

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.aio.repeat import repeat
 from curve_storage.clock import Clock
@@ -25,6 +26,26 @@ _EXTRA_FREE_FRACTION: Final = 0.01
 """Additional fraction of the disk to keep free, so that retained caches shrink before those in use."""
 
 _log = logs.get("volumehost")
+
+
+class _CachedFile(NamedTuple):
+    """A cached file together with the file of its checksums. The order of the fields sorts the oldest first."""
+
+    modified_ns: int
+    disk_bytes: int
+    name: str
+
+
+@dataclass
+class _Excess:
+    """The bytes and inodes that must still be freed to meet the limits. They are negative if there is room."""
+
+    bytes: int
+    inodes: float
+
+    @property
+    def remains(self) -> bool:
+        return self.bytes > 0 or self.inodes > 0
 
 
 class RetainedCacheCollector:
@@ -55,39 +76,57 @@ class RetainedCacheCollector:
     def trim(self, wall: float) -> None:
         """Delete files until the limits are met, starting with the oldest files of the oldest cache. Raises OSError."""
         found = retained.list_caches(self._directory)
-        self._sizes = {
-            cache: self._sizes.get(cache) or sum(size for _, size, _ in _list_cached_files(cache)) for _, cache in found
-        }
+        self._sizes = {cache: self._sizes.get(cache) or _measure(cache) for _, cache in found}
+        excess = self._find_excess()
+        for retained_at, cache in found:
+            # A time far in the future means that the clock was wrong. Such a cache must not stay forever.
+            is_expired = abs(wall - retained_at) > self._config.keep
+            if is_expired or excess.remains:
+                del self._sizes[cache]
+                _shrink(cache, excess, completely=is_expired)
+
+    def _find_excess(self) -> _Excess:
         disk = os.statvfs(self._directory)
-        share = self._config.free + _EXTRA_FREE_FRACTION
-        short = int((disk.f_blocks * share - disk.f_bavail) * disk.f_frsize)
-        size = max(short, sum(self._sizes.values()) - self._config.size)
-        files = disk.f_files * share - disk.f_favail
-        for time, cache in found:
-            expired = abs(wall - time) > self._config.keep
-            if not (expired or size > 0 or files > 0):
-                continue
-            del self._sizes[cache]
-            for _, used, name in sorted(_list_cached_files(cache)):
-                if not (expired or size > 0 or files > 0):
-                    break
-                (cache / (name + CHECKSUM_SUFFIX)).unlink(missing_ok=True)
-                (cache / name).unlink(missing_ok=True)
-                size = size - used
-                files = files - 2
-            else:
-                with suppress(OSError):
-                    for name in os.listdir(cache):
-                        (cache / name).unlink()
-                    cache.rmdir()
+        free_share = self._config.free + _EXTRA_FREE_FRACTION
+        missing_on_disk = int((disk.f_blocks * free_share - disk.f_bavail) * disk.f_frsize)
+        above_size_limit = sum(self._sizes.values()) - self._config.size
+        return _Excess(bytes=max(missing_on_disk, above_size_limit), inodes=disk.f_files * free_share - disk.f_favail)
 
 
-def _list_cached_files(cache: Path) -> list[tuple[int, int, str]]:
-    """Return the modification time, the disk usage including checksums, and the name of each cached file."""
-    found: dict[str, tuple[int, int, str]] = {}
+def _shrink(cache: Path, excess: _Excess, *, completely: bool) -> None:
+    """Delete a cache's oldest files until no excess remains, or all of them. A cache without files is removed."""
+    for file in sorted(_list_cached_files(cache)):
+        if not (completely or excess.remains):
+            return
+        (cache / (file.name + CHECKSUM_SUFFIX)).unlink(missing_ok=True)
+        (cache / file.name).unlink(missing_ok=True)
+        excess.bytes -= file.disk_bytes
+        excess.inodes -= 2
+    # A new mount may have taken the cache in the meantime.
+    with suppress(OSError):
+        for name in os.listdir(cache):
+            (cache / name).unlink()
+        cache.rmdir()
+
+
+def _measure(cache: Path) -> int:
+    """Return the bytes that a cache takes on the disk."""
+    return sum(file.disk_bytes for file in _list_cached_files(cache))
+
+
+def _list_cached_files(cache: Path) -> list[_CachedFile]:
+    found: dict[str, _CachedFile] = {}
     with suppress(FileNotFoundError, NotADirectoryError):
         for entry in os.listdir(cache):
-            if (name := entry.removesuffix(CHECKSUM_SUFFIX)).isdecimal():
-                status, (time, size, _) = os.stat(cache / entry), found.get(name, (0, 0, name))
-                found[name] = max(time, status.st_mtime_ns), size + 512 * status.st_blocks, name
+            name = entry.removesuffix(CHECKSUM_SUFFIX)
+            if not name.isdecimal():
+                continue
+            status = os.stat(cache / entry)
+            # The data and the checksums are two entries, which may come in either order.
+            other = found.get(name, _CachedFile(modified_ns=0, disk_bytes=0, name=name))
+            found[name] = _CachedFile(
+                modified_ns=max(other.modified_ns, status.st_mtime_ns),
+                disk_bytes=other.disk_bytes + 512 * status.st_blocks,
+                name=name,
+            )
     return list(found.values())

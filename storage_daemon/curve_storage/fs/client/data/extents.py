@@ -13,7 +13,10 @@ _END = itemgetter(1)
 
 
 class ExtentMap(Generic[T]):
-    """A sorted list of disjoint (start, end, value) ranges."""
+    """A sorted list of disjoint (start, end, value) ranges.
+
+    They are plain tuples, because a named tuple is slow to create in compiled code.
+    """
 
     def __init__(self) -> None:
         self._parts: list[tuple[int, int, T]] = []
@@ -21,23 +24,28 @@ class ExtentMap(Generic[T]):
     def cover(self, start: int, end: int, value: T) -> None:
         """Map a range to `value`, trimming or removing the ranges that it overlaps."""
         parts = self._parts
+        # The new range overlaps the parts from `first` up to, but not including, `behind`.
         first = bisect_right(parts, start, key=_END)
         behind = bisect_left(parts, end, key=_START)
         new = [(start, end, value)]
         if first < behind:
-            left, right = parts[first], parts[behind - 1]
-            if left[0] < start:
-                new.insert(0, (left[0], start, left[2]))
-            if right[1] > end:
-                new.append((end, right[1], right[2]))
+            # Keep what sticks out on either side.
+            left_start, _, left_value = parts[first]
+            if left_start < start:
+                new.insert(0, (left_start, start, left_value))
+            _, right_end, right_value = parts[behind - 1]
+            if right_end > end:
+                new.append((end, right_end, right_value))
         parts[first:behind] = new
 
     def remove_before(self, end: int) -> None:
         """Remove everything before the offset `end`."""
         parts = self._parts
         del parts[: bisect_right(parts, end, key=_END)]
-        if parts and parts[0][0] < end:
-            parts[0] = (end, *parts[0][1:])
+        if parts:
+            first_start, first_end, value = parts[0]
+            if first_start < end:
+                parts[0] = (end, first_end, value)
 
     def within(self, start: int, end: int) -> list[tuple[int, int, T]]:
         """Return the ranges that overlap the given one, clipped to it."""
@@ -59,7 +67,11 @@ class ExtentMap(Generic[T]):
 
     @property
     def end(self) -> int:
-        return self._parts[-1][1] if self._parts else 0
+        """The end of the last range, or 0 if there is none."""
+        if not self._parts:
+            return 0
+        _, last_end, _ = self._parts[-1]
+        return last_end
 
     def __len__(self) -> int:
         return len(self._parts)

@@ -26,7 +26,10 @@ _MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
 
 
 _Part = tuple[int, int, Slice]
-"""The start and end offsets of a range of a file, and the slice that has its data."""
+"""The start and end offsets of a range of a file, and the slice that has its data.
+
+It is a plain tuple, because a named tuple is slow to create in compiled code.
+"""
 
 
 def _join_by_slice(parts: list[_Part]) -> list[_Part]:
@@ -35,9 +38,15 @@ def _join_by_slice(parts: list[_Part]) -> list[_Part]:
     Small overwrites cut a slice into many parts. Downloading the overwritten bytes too costs less than more requests.
     """
     spans: dict[int, _Part] = {}
-    for part in parts:
-        if part[2].objects is not None:
-            spans[id(part[2])] = spans.get(id(part[2]), part)[0], part[1], part[2]
+    for start, end, file_slice in parts:
+        if file_slice.objects is None:
+            continue
+        # The parts are sorted, so a span reaches from the start of its first part to the end of its last one.
+        earlier = spans.get(id(file_slice))
+        span_start = start
+        if earlier is not None:
+            span_start, _, _ = earlier
+        spans[id(file_slice)] = (span_start, end, file_slice)
     return list(spans.values())
 
 
@@ -87,13 +96,20 @@ class ContentReader:
         self._metadata = metadata
         self._objects = objects
         self._chunks: OrderedDict[int, _ChunkSlices] = OrderedDict()
-        self._next = self._sequential_bytes = 0
+        self._next_offset = 0
+        """The offset at which a sequential reader would continue."""
+        self._sequential_bytes = 0
         self._read_at = 0.0
 
     def update_inode(self, inode: Inode | None) -> Inode:
         """Adopt `inode` if it is newer than the known one, and return the newest."""
         if inode is not None and (self.inode is None or inode.change > self.inode.change):
             self.inode = inode
+        assert self.inode is not None
+        return self.inode
+
+    def _known_inode(self) -> Inode:
+        """Return the newest known inode. It may have changed during any `await`."""
         assert self.inode is not None
         return self.inode
 
@@ -113,14 +129,7 @@ class ContentReader:
 
     async def read(self, offset: int, size: int) -> Buffer:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
-        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        is_near = abs(offset - self._next) <= size
-        # A long pause frees the blocks. Without this check, a slow reader would download them again with every read.
-        previous = self._read_at
-        self._read_at = self._metadata.clock.monotonic()
-        is_sequential = is_near and self._read_at - previous < READ_AHEAD_IDLE_SECONDS
-        self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
-        ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
+        ahead = self._plan_read_ahead(offset, size)
         while True:
             before = await self.get_inode()
             try:
@@ -136,6 +145,19 @@ class ContentReader:
                     todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
+    def _plan_read_ahead(self, offset: int, size: int) -> int:
+        """Record a read, and return how many bytes to read ahead of it."""
+        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
+        is_near = abs(offset - self._next_offset) <= size
+        # A long pause frees the blocks. Without this check, a slow reader would download them again with every read.
+        now = self._metadata.clock.monotonic()
+        is_sequential = is_near and now - self._read_at < READ_AHEAD_IDLE_SECONDS
+        self._read_at = now
+        self._next_offset = offset + size
+        earlier_bytes = self._sequential_bytes if is_sequential else 0
+        self._sequential_bytes = earlier_bytes + size
+        return min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if earlier_bytes else 0
+
     async def _read(self, start: int, end: int, ahead: int) -> Buffer:
         if start >= end:
             return b""
@@ -145,11 +167,15 @@ class ContentReader:
             for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
                 self._objects.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
         # The file may have been truncated while its slices were loading.
-        end = max(start, min(end, self.update_inode(None).size))
+        end = max(start, min(end, self._known_inode().size))
         parts = [(low, min(high, end), file_slice) for low, high, file_slice in parts if low < end]
-        if len(parts) == 1 and parts[0][0] == start and parts[0][1] == end:
-            return await self._objects.read(self.ino, parts[0][2], start, end)
+        if len(parts) == 1:
+            low, high, file_slice = parts[0]
+            # One slice has all the data, which therefore need not be copied.
+            if low == start and high == end:
+                return await self._objects.read(self.ino, file_slice, start, end)
         fetched = await self._fetch(parts)
+        # Holes keep the zeros of the new buffer. Slices that were not fetched have their data inline.
         data = bytearray(end - start)
         for low, high, file_slice in parts:
             offset, source = fetched.get(id(file_slice)) or (file_slice.offset, self._objects.read_inline(file_slice))
@@ -159,9 +185,12 @@ class ContentReader:
     async def _parts(self, start: int, end: int) -> list[_Part]:
         """Return the parts of a range of the file that have data."""
         parts: list[_Part] = []
-        last = min(end, self.update_inode(None).size) - 1
+        last = min(end, self._known_inode().size) - 1
         for chunk_index in range(start // CHUNK_SIZE, last // CHUNK_SIZE + 1):
-            parts += [part for part in (await self._load_chunk(chunk_index)).within(start, end) if not part[2].is_hole]
+            extents = await self._load_chunk(chunk_index)
+            for low, high, file_slice in extents.within(start, end):
+                if not file_slice.is_hole:
+                    parts.append((low, high, file_slice))
         return parts
 
     async def _fetch(self, parts: list[_Part]) -> dict[int, tuple[int, bytes | memoryview]]:
@@ -171,7 +200,7 @@ class ContentReader:
         for first in range(0, len(spans), _MAX_CONCURRENT_FETCHES):
             batch = spans[first : first + _MAX_CONCURRENT_FETCHES]
             results = await gather_or_cancel(
-                [self._objects.read(self.ino, each[2], each[0], each[1]) for each in batch]
+                [self._objects.read(self.ino, file_slice, low, high) for low, high, file_slice in batch]
             )
             for number, (low, _, file_slice) in enumerate(batch):
                 fetched[id(file_slice)] = low, results[number]
@@ -179,7 +208,7 @@ class ContentReader:
 
     async def _load_chunk(self, chunk_index: int) -> ExtentMap[Slice]:
         """Return the visible slices of a chunk, loading those that were added since the last call."""
-        known = self.update_inode(None)
+        known = self._known_inode()
         chunk = self._chunks[chunk_index] = self._chunks.get(chunk_index) or _ChunkSlices()
         self._chunks.move_to_end(chunk_index)
         if len(self._chunks) > _MAX_CACHED_CHUNKS:

@@ -87,34 +87,34 @@ class StagingFile:
         file_size = os.fstat(self._file).st_size
         while self.size + _HEADER_SIZE <= file_size:
             fields = self._read_header(self.size)
-            if fields is not None and not self.size:
-                self._seed = fields[3]
             if fields is None:
                 # Keep the corrupt record in the file, so that the process after this one finds it too.
                 self.size = file_size
                 self._is_corrupt = True
-            elif self.size + _HEADER_SIZE + fields[1] > file_size:
                 break
-            elif fields[0] == _COMMITTED_MARKER:
-                data = os.pread(self._file, fields[1], self.size + _HEADER_SIZE)
-                if crc32c(data) == fields[3]:
-                    self.extents.remove_before(int.from_bytes(data, "little"))
-                else:
-                    self._is_corrupt = True
-                self.size += _HEADER_SIZE + fields[1]
+            offset, length, time, checksum = fields
+            if not self.size:
+                self._seed = checksum
+            is_torn = self.size + _HEADER_SIZE + length > file_size
+            if is_torn:
+                break
+            if offset == _COMMITTED_MARKER:
+                self._index_marker(length, checksum)
             else:
-                self._index_write(fields[0], fields[1], fields[2], fields[3])
+                self._index_write(offset, length, time, checksum)
         if self.size != file_size:
             os.ftruncate(self._file, self.size)
 
     def _read_header(self, at: int) -> tuple[int, ...] | None:
-        """Return the fields of the record header at a position, or None if it is corrupt."""
+        """Return the offset, length, time and checksum in the record header at a position, or None if it is corrupt."""
         head = os.pread(self._file, _HEADER_SIZE, at)
         is_intact = len(head) == _HEADER_SIZE and self._with_checksum(head[: _FIELDS.size], at) == head
         return _FIELDS.unpack_from(head) if is_intact else None
 
     def _with_checksum(self, fields: bytes, at: int) -> bytes:
-        return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")
+        """Return the complete header of the record at a position. The first record has no seed: it provides it."""
+        seed = (self._seed + at) & 0xFFFFFFFF if at else 0
+        return fields + int(crc32c(fields, seed)).to_bytes(4, "little")
 
     def check_recovered(self) -> None:
         """Raise EIO if an earlier data process left this staging file with a corrupt record header or commit marker."""
@@ -154,8 +154,11 @@ class StagingFile:
         self._scatter(complete, offset, buffer)
         sums = encode_checksums(buffer) if with_checksums else b""
         for record in complete:
-            start, end = record.offset - offset, record.offset - offset + record.length
-            if sums and record.length > PIECE_SIZE and not (start % PIECE_SIZE or end % PIECE_SIZE):
+            start = record.offset - offset
+            end = start + record.length
+            is_aligned = start % PIECE_SIZE == 0 and end % PIECE_SIZE == 0
+            if sums and record.length > PIECE_SIZE and is_aligned:
+                # The record's pieces are also pieces of the buffer, whose checksums of 4 bytes each are known already.
                 checksum = crc32c(sums[start // PIECE_SIZE * 4 : end // PIECE_SIZE * 4])
             else:
                 checksum = _checksum(buffer[start:end])
@@ -213,7 +216,17 @@ class StagingFile:
         # Restore the modification time, because `request_id` depends on it.
         os.utime(self._file, ns=(time, time))
 
+    def _index_marker(self, length: int, checksum: int) -> None:
+        """Process the commit marker at the position `size`, which `mark_committed` has written."""
+        data = os.pread(self._file, length, self.size + _HEADER_SIZE)
+        if crc32c(data) == checksum:
+            self.extents.remove_before(int.from_bytes(data, "little"))
+        else:
+            self._is_corrupt = True
+        self.size += _HEADER_SIZE + length
+
     def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
+        """Process the write whose record is at the position `size`."""
         self.extents.cover(offset, offset + length, _Record(offset, length, self.size + _HEADER_SIZE, checksum))
         self.size += _HEADER_SIZE + length
         self.written += length
@@ -223,16 +236,18 @@ class StagingFile:
         """Return the staged data within a range of the file, as (offset, data) pairs."""
         found = []
         for low, high, record in self.extents.within(start, end):
-            found.append((low, os.pread(self._file, high - low, record.locate(low))))
-            if len(found[-1][1]) != high - low:
+            data = os.pread(self._file, high - low, record.locate(low))
+            if len(data) != high - low:
                 raise OSError(errno.EIO, "the staging file is truncated", str(self._path))
+            found.append((low, data))
         return found
 
     def read(self, offset: int, length: int) -> bytes:
         """Return the data of a range that has been written without gaps, and do not verify it."""
         found = self.extents.within(offset, offset + length)
         places = [(record.locate(low), record.locate(high)) for low, high, record in found]
-        first, last = min(low for low, _ in places), max(high for _, high in places)
+        first = min(low for low, _ in places)
+        last = max(high for _, high in places)
         # The writes lie close together in the staging file, so one system call can read them all.
         if len(found) > 1 and last - first <= 2 * length:
             data = memoryview(os.pread(self._file, last - first, first))
@@ -278,6 +293,7 @@ class EncryptedStagingFile(StagingFile):
     def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
         data_bytes = decrypted_size(length - SALT_BYTES)
         super()._index_write(offset, data_bytes, time, checksum)
+        # The record also has the salt and the tags.
         self.size += length - data_bytes
 
     def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:

@@ -14,6 +14,12 @@ _EXTENT: Final = struct.Struct("<QI")
 ENCODED_SIZE: Final = _EXTENT.size
 
 
+def end_of(extent: Extent) -> int:
+    """Return the address of the block that follows an extent."""
+    start, count = extent
+    return start + count
+
+
 def encode(extents: list[Extent]) -> bytes:
     return b"".join(_EXTENT.pack(*extent) for extent in extents)
 
@@ -26,7 +32,7 @@ def merge(extents: Iterable[Extent]) -> list[Extent]:
     """Return the sorted, disjoint extents that cover the same blocks as `extents`, which may overlap."""
     merged: list[Extent] = []
     for start, count in sorted(extents):
-        if merged and start <= sum(merged[-1]):
+        if merged and start <= end_of(merged[-1]):
             first, length = merged[-1]
             merged[-1] = first, max(length, start + count - first)
         else:
@@ -38,12 +44,16 @@ def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
     """Yield the parts of `free`, in its order, that are not in `held`, which must be a result of `merge`."""
     for start, count in free:
         end = start + count
-        at = bisect_right(held, start, key=sum)
-        while at < len(held) and held[at][0] < end:
-            if held[at][0] > start:
-                yield start, held[at][0] - start
-            start = sum(held[at])
-            at = at + 1
+        # Skip the held extents that end before this one starts.
+        index = bisect_right(held, start, key=end_of)
+        while index < len(held):
+            held_start, held_count = held[index]
+            if held_start >= end:
+                break
+            if held_start > start:
+                yield start, held_start - start
+            start = held_start + held_count
+            index += 1
         if start < end:
             yield start, end - start
 
@@ -66,6 +76,13 @@ def whole_chunks(free: Extent, freed: Extent, chunk: int) -> list[Extent]:
 
     `free` is the free extent that contains `freed`, and `chunk` is the size of a chunk in blocks.
     """
-    first = max(-(-free[0] // chunk), freed[0] // chunk)
-    end = min((free[0] + free[1]) // chunk, -(-(freed[0] + freed[1]) // chunk))
+    free_start, _ = free
+    freed_start, _ = freed
+    # A chunk must lie completely within `free`, and must overlap `freed`. The others were discarded earlier.
+    first = max(_divide_up(free_start, chunk), freed_start // chunk)
+    end = min(end_of(free) // chunk, _divide_up(end_of(freed), chunk))
     return [(number * chunk, chunk) for number in range(first, end)]
+
+
+def _divide_up(blocks: int, chunk: int) -> int:
+    return (blocks + chunk - 1) // chunk

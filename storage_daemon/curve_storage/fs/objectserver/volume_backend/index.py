@@ -55,7 +55,8 @@ class Index:
 
     def spare_pages(self) -> int:
         """Return the number of unused pages within the SQLite database."""
-        return int(self._rows("PRAGMA freelist_count")[0][0])
+        ((pages,),) = self._rows("PRAGMA freelist_count")
+        return int(pages)
 
     # ---- Namespaces and objects
 
@@ -70,7 +71,10 @@ class Index:
 
     def find(self, namespace: int, name: str) -> IndexEntry | None:
         rows = self._rows("SELECT size, checksum, extents FROM objects WHERE folder = ? AND name = ?", namespace, name)
-        return IndexEntry(rows[0][0], rows[0][1], extents.decode(rows[0][2])) if rows else None
+        if not rows:
+            return None
+        size, checksum, encoded_extents = rows[0]
+        return IndexEntry(size, checksum, extents.decode(encoded_extents))
 
     def names(self, namespace: int, after: str, limit: int) -> list[tuple[str, int]]:
         """Return the names and sizes of up to `limit` objects that sort after `after`."""
@@ -115,14 +119,19 @@ class Index:
         It is taken from the shortest gap that fits, which preserves long gaps for large objects. A single block is
         taken from the lowest gap.
         """
+        # SQLite uses the partial index `free_by_length` only if the query repeats its condition.
         order = "ORDER BY start" if count == 1 else "AND count > 1 ORDER BY count, start"
         with closing(self._sql.cursor()) as cursor:
             free: Any = cursor.execute(f"SELECT start, count FROM free WHERE count >= ? {order}", (count,))
-            return next(([(start, count)] for start, length in extents.subtract(free, held) if length >= count), [])
+            for start, length in extents.subtract(free, held):
+                if length >= count:
+                    return [(start, count)]
+        return []
 
     def longest_free(self, count: int, held: list[Extent]) -> list[Extent]:
         """Return `count` free blocks outside `held` from the longest gaps, or fewer if space runs out."""
         with closing(self._sql.cursor()) as cursor:
+            # Gaps of one block are not in the index by length, so a second query finds them if they are needed.
             conditions = ("count > 1 ORDER BY count DESC", "count = 1")
             free: Any = (row for each in conditions for row in cursor.execute(f"SELECT * FROM free WHERE {each}"))
             return sorted(extents.slice_extents(extents.subtract(free, held), 0, count))
@@ -135,9 +144,10 @@ class Index:
     def extend(self, extent: Extent) -> None:
         """Put the next data region of the volume into use: add it to the free space and advance the high-water mark."""
         self._free(extent)
-        self._rows("UPDATE totals SET used_up_to = ?", sum(extent))
+        self._rows("UPDATE totals SET used_up_to = ?", extents.end_of(extent))
 
     def _allocate(self, extent: Extent) -> None:
+        """Cut an extent out of the free extent that contains it, and keep what is left on either side."""
         start, count = extent
         first, length = self.free_run(start)
         rest = first + length - start - count
@@ -152,14 +162,16 @@ class Index:
         self._rows("UPDATE totals SET free = free - ?", count)
 
     def _free(self, extent: Extent) -> None:
-        start, end = extent[0], sum(extent)
+        """Add an extent to the free space, and join it with the free extents directly before and after it."""
+        start, count = extent
+        end = start + count
         first, length = self.free_run(end - 1)
         if first + length > start:
-            raise Internal(f"cannot free {extent[1]} blocks at address {start}: some of them are already free")
+            raise Internal(f"cannot free {count} blocks at address {start}: some of them are already free")
         if first + length == start:
             start = first
         for (following,) in self._rows("SELECT count FROM free WHERE start = ?", end):
             self._rows("DELETE FROM free WHERE start = ?", end)
             end += following
         self._rows("INSERT OR REPLACE INTO free VALUES (?, ?)", start, end - start)
-        self._rows("UPDATE totals SET free = free + ?", extent[1])
+        self._rows("UPDATE totals SET free = free + ?", count)
