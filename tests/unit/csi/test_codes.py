@@ -81,7 +81,9 @@ def conclusions(error: type[errors.CurveError]) -> tuple[str, ...]:
     return tuple(read.get(grpc_code(for_caller(method, error("x"))), FAILED) for method, read in READ_AS.items())
 
 
-@pytest.mark.parametrize("error", [each for each in errors.all_errors().values() if "e2e." not in each.__module__])
+@pytest.mark.parametrize(
+    "error", [each for each in errors.all_errors().values() if each.__module__.startswith("curve_")]
+)
 def test_sidecars_interpret_each_error_as_intended(error: type[errors.CurveError]) -> None:
     assert conclusions(error) == next(TABLE[kind] for kind in error.__mro__ if kind in TABLE)
 
