@@ -208,8 +208,8 @@ def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthR
         total = used = 0
         for member in context.members_of_pool(pool):
             capacity, taken = context.disk_usage(member)
-            total = total + capacity
-            used = used + taken
+            total += capacity
+            used += taken
         if total and used / total >= NEARLY_FULL:
             yield HealthReason(
                 "pool_nearly_full",

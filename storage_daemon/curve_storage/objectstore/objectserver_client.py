@@ -133,7 +133,7 @@ class ObjectServerClient:
         redirected = False
         while True:
             address = holder.address if holder else self._address
-            hops = hops - 1
+            hops -= 1
             if self._suspect_holder and not holder:
                 await self._connect_to_service()
             channel = self._channels.channel(address)

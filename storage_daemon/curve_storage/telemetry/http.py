@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
@@ -38,7 +39,15 @@ _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT_TYPE = "text/plain; charset=utf-8"
 
 Probe = Callable[[], str | None]
-Page = Callable[[], Awaitable[tuple[int, str, bytes]]]
+
+
+class _Response(NamedTuple):
+    status: int
+    body: bytes
+    content_type: str = _TEXT_TYPE
+
+
+Page = Callable[[], Awaitable[_Response]]
 
 log = logs.get("telemetry.http")
 
@@ -101,12 +110,14 @@ class HttpEndpoint:
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
         async with asyncio.timeout(_TIMEOUT), open_streams(accepted, _MAX_REQUEST_BYTES) as (reader, writer):
-            status, kind, body, head_only = await self._handle_request(reader, address)
+            response, head_only = await self._handle_request(reader, address)
             head = (
-                f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
-                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+                f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}\r\n"
+                f"Content-Type: {response.content_type}\r\n"
+                f"Content-Length: {len(response.body)}\r\nConnection: close\r\n\r\n"
             ).encode()
-            sent = b"" if head_only else body
+            sent = b"" if head_only else response.body
+            # The head goes out with the first part of the body, so there is one write even if the body is empty.
             for offset in range(0, len(sent) or 1, _WRITE_BYTES):
                 if writer.is_closing():
                     return
@@ -124,48 +135,48 @@ class HttpEndpoint:
             del self._slots[next(iter(self._slots))]
         return slot - now
 
-    async def _handle_request(self, reader: asyncio.StreamReader, address: str) -> tuple[int, str, bytes, bool]:
-        """Read one request and return the status, content type, body, and whether to omit the body."""
+    async def _handle_request(self, reader: asyncio.StreamReader, address: str) -> tuple[_Response, bool]:
+        """Read one request and return the response, and whether to omit its body."""
         try:
             request = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
-            return 431, _TEXT_TYPE, b"request too large\n", False
+            return _Response(431, b"request too large\n"), False
         parts = request.split(b"\r\n", 1)[0].split()
         if len(parts) != 3 or not parts[2].startswith(b"HTTP/1."):
-            return 400, _TEXT_TYPE, b"not an HTTP/1 request\n", False
+            return _Response(400, b"not an HTTP/1 request\n"), False
         method = parts[0]
         target = parts[1].decode("latin-1").split("?", 1)[0]
         if method not in (b"GET", b"HEAD"):
-            return 405, _TEXT_TYPE, b"only GET\n", False
+            return _Response(405, b"only GET\n"), False
         page = self._pages.get(target)
         if page is None:
             text = "not found; available paths: " + ", ".join(self._pages) + "\n"
-            return 404, _TEXT_TYPE, text.encode(), method == b"HEAD"
+            return _Response(404, text.encode()), method == b"HEAD"
         if target == "/metrics" and (wait := self._reserve_slot(address)) > 0:
             await asyncio.sleep(wait)
         try:
-            status, kind, body = await page()
+            response = await page()
         except Exception as error:
             log.exception("HTTP handler failed; responding with status 500", path=target)
-            status, kind, body = 500, _TEXT_TYPE, f"{type(error).__name__}: {error}\n".encode()
-        return status, kind, body, method == b"HEAD"
+            response = _Response(500, f"{type(error).__name__}: {error}\n".encode())
+        return response, method == b"HEAD"
 
-    async def _metrics(self) -> tuple[int, str, bytes]:
+    async def _metrics(self) -> _Response:
         async with self._rendering:
             if time.monotonic() - self._page_rendered_at >= _METRICS_CACHE_SECONDS:
                 large = await self._large.render() if self._large is not None else b""
                 self._page = generate_latest(self._registry) + large
                 self._page_rendered_at = time.monotonic()
-        return 200, _METRICS_TYPE, self._page
+        return _Response(200, self._page, _METRICS_TYPE)
 
 
-async def _liveness(health: Probe) -> tuple[int, str, bytes]:
+async def _liveness(health: Probe) -> _Response:
     liveness = check_liveness(health())
-    return 200 if liveness.is_alive else 503, _TEXT_TYPE, liveness.text.encode()
+    return _Response(200 if liveness.is_alive else 503, liveness.text.encode())
 
 
-async def _probe(probe: Probe) -> tuple[int, str, bytes]:
+async def _probe(probe: Probe) -> _Response:
     reason = probe()
     if reason is None:
-        return 200, _TEXT_TYPE, b"ok\n"
-    return 503, _TEXT_TYPE, f"{reason}\n".encode()
+        return _Response(200, b"ok\n")
+    return _Response(503, f"{reason}\n".encode())

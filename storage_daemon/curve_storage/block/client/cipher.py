@@ -76,7 +76,7 @@ class VolumeCipher:
                 result[:size] = self._output[prefix : prefix + size]
             else:
                 context.update_into(data[done : done + size], result[done:])
-            unit = unit + 1
+            unit += 1
             prefix = 0
-            done = done + size
+            done += size
         return result[:length]

@@ -127,8 +127,8 @@ def _check_files(paths: Iterable[str]) -> list[FileStatus]:
 def _check_file(path: str) -> FileStatus | None:
     offset = cached = 0
     while (status := _request(path, "check", offset)) is not None:
-        offset = offset + RANGE_BYTES["check"]
-        cached = cached + status.cached
+        offset += RANGE_BYTES["check"]
+        cached += status.cached
         if offset >= status.size:
             return FileStatus(path, (status.ino, status.version), status.size, min(cached, status.size))
     return None

@@ -80,7 +80,7 @@ class Drain:
         """Copy the objects that the target lacks or has only in part, and return their number."""
         count = 0
         async for page in _find_missing(self._stores.client(self._source), self._stores.client(self._target)):
-            count = count + len(page)
+            count += len(page)
             remaining = iter(page)
             await gather_or_cancel(self._copy(remaining) for _ in range(_MAX_CONCURRENT_COPIES))
         return count

@@ -95,7 +95,7 @@ def write_all(handle: FileHandle, data: Buffer, offset: int) -> None:
     while view:
         done = os.pwrite(handle.fd, view, offset)
         view = view[done:]
-        offset = offset + done
+        offset += done
     # Start writeback now, because flushing a whole Raft snapshot at once would delay the WAL's syncs. The final sync
     # still reports any errors.
     os.posix_fadvise(handle.fd, start, offset - start, os.POSIX_FADV_DONTNEED)

@@ -433,8 +433,8 @@ class DiskCache:
                 oldest = next((ino for ino in self._sizes if ino != exclude), None)
             if oldest is None:
                 return False
-            size = size - self._sizes[oldest]
-            files = files - 1
+            size -= self._sizes[oldest]
+            files -= 1
             self._drop(oldest)
         return True
 

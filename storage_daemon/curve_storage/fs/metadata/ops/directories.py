@@ -256,7 +256,7 @@ def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, posi
     """Write the keys of a directory entry. The caller must update the counters of `parent` and mark it as changed."""
     if not position:
         position = parent.next_position
-        parent.next_position = parent.next_position - 1
+        parent.next_position -= 1
     entry = DirEntry(ino, position)
     partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(entry))
     partition.put(keys.key(keys.POSITION, parent.ino, position), ino.to_bytes(8) + name)

@@ -304,8 +304,8 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
             partition.delete(keys.key(keys.ENTRY, ino) + value[8:])
             partition.count_name(inode.quota_dir, value[8:], -1)
             mark_deleted(partition, ino, keys.position_of(key))
-            remaining = remaining - 1
-            work = work + _weight(inode)
+            remaining -= 1
+            work += _weight(inode)
         if not remaining:
             return
         directory = partition.inode(ino)

@@ -300,8 +300,8 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
             fail(errno.EINVAL)
         step.store_inodes()
         overlay.update(step.keys)
-        size = size + step.added_bytes
-        files = files + step.added_files
+        size += step.added_bytes
+        files += step.added_files
         charged = step.charged or charged
     partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
