@@ -34,7 +34,8 @@ _KUBERNETES_WORDS = {
     "Deployment", "Event", "Exists", "False", "IfNotPresent", "IgnoreExtraneous", "In", "Job", "Lease", "Never",
     "NoExecute", "NoSchedule", "Node", "Normal", "NotIn", "Opaque", "PersistentVolume", "PersistentVolumeClaim", "Pod",
     "PodDisruptionBudget", "PodInitializing", "ReadWriteOnce", "RuntimeDefault", "Secret", "Service", "StatefulSet",
-    "True", "Warning",
+    "StorageClass", "SubjectAccessReview", "TokenReview", "True", "VolumeAttachment", "VolumeSnapshot",
+    "VolumeSnapshotClass", "VolumeSnapshotContent", "Warning",
 }  # fmt: skip
 
 
