@@ -49,7 +49,7 @@ class _RawEvent(msgspec.Struct):
 class KubeClient:
     """A client of the Kubernetes API. It names objects by their struct in `curve_kube.objects`, such as `Pod`.
 
-    `namespace` is empty for a kind without namespaces, and for a list or watch of all namespaces.
+    `namespace` is ignored for a kind without namespaces. It is empty for a list or watch of all namespaces.
 
     Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise
     Unavailable for a timeout and for any other failure, in which case a change may still have been made. Retries are
@@ -337,7 +337,7 @@ def path_segment(name: str) -> str:
 def _collection_path(kind: type[KubeObject], namespace: str) -> str:
     resource = kind.resource
     root = "/api/v1" if resource.api_version == "v1" else f"/apis/{resource.api_version}"
-    if namespace:
+    if namespace and resource.is_namespaced:
         return f"{root}/namespaces/{path_segment(namespace)}/{resource.plural}"
     return f"{root}/{resource.plural}"
 

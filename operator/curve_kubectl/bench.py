@@ -8,6 +8,7 @@ from typing import Any
 from rich.console import Group
 from rich.text import Text
 
+from curve_kube.objects.storage import StorageClass
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import Collector
@@ -30,7 +31,7 @@ _COLUMNS = (
 
 def pod_spec(kubectl: Kubectl, base: dict[str, Any], storage_class: str) -> dict[str, Any]:
     """Return a pod for the `restricted` Pod Security level. Its claim is ephemeral, and so is deleted with it."""
-    if kubectl.get("storageclass", storage_class)[0]["reclaimPolicy"] != "Delete":
+    if kubectl.require(StorageClass, storage_class).reclaim_policy != "Delete":
         raise FailedPrecondition(
             f"the StorageClass {storage_class} would retain the temporary volume", todo="Choose another with --class"
         )
@@ -73,7 +74,7 @@ def run(
         )
         disks = measure(before, collector.collect()).disks
     syncs = {disk: load.sync_latency for disk, load in disks.items() if load.sync_latency}
-    return {"node": pod["spec"]["nodeName"], "jobs": jobs, "disk_sync_seconds": syncs}
+    return {"node": pod.spec.node_name, "jobs": jobs, "disk_sync_seconds": syncs}
 
 
 def render(result: dict[str, Any]) -> Group:

@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 
-from curve_kube.objects.decoding import from_manifest
+from curve_kube.client import KubeClient
 from curve_kube.objects.meta import KubeObject
 from curve_kube.objects.pods import Pod
-from curve_kubectl import proxy
 from curve_kubectl.client import Kubectl
+from curve_kubectl.proxy import ProxyConnection
 from curve_operator import inventory
 from curve_storage.diagnosis import assemble, bundle, samples
 from curve_storage.diagnosis.kube import Kubernetes
@@ -32,26 +31,25 @@ class Collector:
     Whatever it cannot read is recorded in the state instead of being raised.
 
     Attributes:
-        socket: The socket of the running `kubectl proxy`.
         objects: The Kubernetes objects behind the latest state.
+        failures: Why a kind could not be listed in all namespaces, by the name of the kind.
     """
 
-    def __init__(self, kubectl: Kubectl, socket: str) -> None:
+    def __init__(self, kubectl: Kubectl) -> None:
+        """Raise a CurveError if the API server is unreachable."""
         self.kubectl = kubectl
-        self.socket = socket
-        self.objects: list[dict[str, Any]] = []
+        self.namespace = kubectl.namespace
+        self.socket = kubectl.start_proxy()
+        self.objects: list[KubeObject] = []
+        self.failures: dict[str, str] = {}
         self.records = Kubernetes()
         self._mds_state = ClusterState(time=0)
         self._expires = -math.inf
 
     @property
-    def pods(self) -> list[dict[str, Any]]:
+    def pods(self) -> list[Pod]:
         """Curve's own pods in the cluster's namespace."""
-        return [
-            each
-            for each in self.objects
-            if each["kind"] == "Pod" and inventory.component_of(from_manifest(Pod, each), self.kubectl.namespace)
-        ]
+        return [each for each in self.objects if isinstance(each, Pod) and inventory.component_of(each, self.namespace)]
 
     def collect(self) -> ClusterState:
         """Return the cluster's state, with fresh metrics. Recent Kubernetes objects and MDS replies are reused."""
@@ -76,24 +74,21 @@ class Collector:
     async def _list_objects(self) -> None:
         failures: dict[str, str] = {}
 
-        async def list_resource(kind: type[KubeObject]) -> Sequence[dict[str, Any]]:
-            resource = kind.resource
+        async def list_kind(kind: type[KubeObject]) -> Sequence[KubeObject]:
             try:
-                return await api.list(resource.api_version, resource.plural)
+                return await kube.list_all(kind, missing_ok=True)
             except CurveError as error:
-                failures[resource.kind] = error.what
+                failures[kind.resource.kind] = error.what
             # A user whose rights end at Curve's namespace can still diagnose the daemons.
             with suppress(CurveError):
-                return await api.list(resource.api_version, resource.plural, self.kubectl.namespace)
+                return await kube.list_all(kind, self.namespace)
             return []
 
-        async with proxy.connect(self.socket) as api:
-            lists = await asyncio.gather(*map(list_resource, inventory.KINDS))
+        async with KubeClient(ProxyConnection(self.socket)) as kube:
+            lists = await asyncio.gather(*map(list_kind, inventory.KINDS))
         self.objects = [each for found in lists for each in found]
-        typed = [
-            from_manifest(kind, each) for kind, found in zip(inventory.KINDS, lists, strict=True) for each in found
-        ]
-        self.records = inventory.convert(typed, self.kubectl.namespace, failures)
+        self.failures = failures
+        self.records = inventory.convert(self.objects, self.namespace, failures)
 
     def _ask_mds(self) -> ClusterState:
         try:
@@ -105,20 +100,12 @@ class Collector:
     async def _scrape_all(self) -> list[samples.Scrape]:
         async def scrape(target: samples.Target) -> samples.Scrape:
             try:
-                text, received = await api.scrape(
-                    self.kubectl.namespace, target.name, int(target.address.rpartition(":")[2])
+                text, received = await connection.scrape(
+                    self.namespace, target.name, int(target.address.rpartition(":")[2])
                 )
                 return samples.Scrape(target=target, time=received, series=samples.parse(text))
             except (CurveError, ValueError) as error:
                 return samples.Scrape(target=target, time=time.time(), error=str(error))
 
-        async with proxy.connect(self.socket) as api:
-            pods = [from_manifest(Pod, each) for each in self.pods]
-            return await asyncio.gather(*map(scrape, inventory.find_targets(pods, self.kubectl.namespace)))
-
-
-@contextmanager
-def open_collector(kubectl: Kubectl) -> Iterator[Collector]:
-    """Yield a collector of the cluster's state. Raises a CurveError if the API server is unreachable."""
-    with proxy.serve(kubectl) as socket:
-        yield Collector(kubectl, socket)
+        async with ProxyConnection(self.socket) as connection:
+            return await asyncio.gather(*map(scrape, inventory.find_targets(self.pods, self.namespace)))

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import typer
 
+from curve_kube.objects.core import Service
 from curve_kubectl.client import Kubectl
 from curve_operator import names
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -45,13 +46,13 @@ def open_dashboard(
 
 def _find_cluster(kubectl: Kubectl) -> str:
     selector = f"{names.LABEL_NAME}={names.APPLICATION},{names.LABEL_COMPONENT}={names.DASHBOARD}"
-    services = kubectl.get("services", f"--selector={selector}")
+    services = kubectl.list(Service, labels=selector)
     if not services:
         raise NotFound(
             f"the namespace {kubectl.namespace} has no dashboard",
             todo="Set the Helm value cluster.spec.dashboard.enabled=true, or read the cluster's status.notes",
         )
-    return str(services[0]["metadata"]["labels"][names.LABEL_INSTANCE])
+    return services[0].metadata.labels[names.LABEL_INSTANCE]
 
 
 def create_token(kubectl: Kubectl, account: str) -> str:

@@ -12,11 +12,11 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
-from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import bench, dashboard, options, preflight, probe_pod, replication, restore, status, support, trash
 from curve_kubectl.client import Kubectl
-from curve_kubectl.collector import open_collector
+from curve_kubectl.collector import Collector
 from curve_kubectl.migrate.command import migrate_claims
 from curve_kubectl.options import OutputOption
 from curve_storage.cli import diagnosis, exits, key_generation
@@ -29,6 +29,7 @@ from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+from curve_storage.telemetry import logs
 
 app = typer.Typer(
     help="Diagnose and manage Curve on Kubernetes. Any other command, such as `volume list`, runs as `curve` in the "
@@ -47,8 +48,8 @@ _START_SECONDS = 180.0
 
 
 def _sample(kubectl: Kubectl, seconds: float) -> list[ClusterState]:
-    with open_collector(kubectl) as collector:
-        return collector.sample(seconds)
+    collector = Collector(kubectl)
+    return collector.sample(seconds)
 
 
 @app.command("status")
@@ -57,8 +58,8 @@ def show_status(context: typer.Context, seconds: SecondsOption = 2.0, output: Ou
 
     With --wait or --watch, run `curve status` instead.
     """
-    with open_collector(context.obj) as collector:
-        summary = status.summarize(collector.sample(seconds), collector.objects, context.obj.namespace)
+    collector = Collector(context.obj)
+    summary = status.summarize(collector.sample(seconds), collector.objects, context.obj.namespace)
     diagnosis.show_result(summary, status.render, output)
     if summary.status is None:
         raise typer.Exit(4)
@@ -127,10 +128,10 @@ def explain_claims(
     if kind not in ("pvc", "persistentvolumeclaim", "pod") or not name:
         raise InvalidArgument(f"cannot explain {target!r}", todo="Use the form pvc/NAME or pod/NAME")
     user: Kubectl = context.obj.for_claims()
-    claims = from_manifest(Pod, user.get(target)[0]).claim_names if kind == "pod" else [name]
-    if claims:
+    claims = user.require(Pod, name).claim_names if kind == "pod" else [name]
+    for claim in claims:
         # This reports a claim that does not exist, which is one reason for a pod to be stuck.
-        user.get("pvc", *claims)
+        user.require(PersistentVolumeClaim, claim)
     states = _sample(context.obj, seconds)
     state = states[-1]
     keys = sorted({f"{user.namespace}/{each}" for each in claims} & {volume.name for volume in state.volumes})
@@ -151,8 +152,8 @@ def show_top(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show IOPS, throughput, latency and queue depth. In a terminal, the table refreshes until interrupted."""
-    with open_collector(context.obj) as collector:
-        diagnosis.show_top(collector.collect, view, seconds, output)
+    collector = Collector(context.obj)
+    diagnosis.show_top(collector.collect, view, seconds, output)
 
 
 @app.command("impact")
@@ -162,8 +163,8 @@ def show_impact(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show which PVCs the loss of a node or disk would affect, and whether its data fits elsewhere."""
-    with open_collector(context.obj) as collector:
-        diagnosis.show_result(assess_impact(collector.collect(), target), render.render_impact, output)
+    collector = Collector(context.obj)
+    diagnosis.show_result(assess_impact(collector.collect(), target), render.render_impact, output)
 
 
 @app.command("protection")
@@ -181,8 +182,8 @@ def show_protection(
         raise InvalidArgument("--all-namespaces cannot be used with the name of a PVC", todo="Use --namespace")
     prefix = "" if everything else f"{context.obj.for_claims().namespace}/"
     key = target and prefix + target.removeprefix("pvc/").removeprefix("persistentvolumeclaim/")
-    with open_collector(context.obj) as collector:
-        state = collector.collect()
+    collector = Collector(context.obj)
+    state = collector.collect()
     diagnosis.show_protection(state, lambda name: name == key if key else name.startswith(prefix), key, output)
 
 
@@ -200,8 +201,8 @@ def run_bench(
     """Measure latency and throughput with a temporary PVC of 1 GiB. This slows down other PVCs while it runs."""
     user: Kubectl = context.obj.for_claims()
     spec = bench.pod_spec(user, probe_pod.base_spec(context.obj, image, pull_secret or ()), storage_class)
-    with open_collector(context.obj) as collector:
-        diagnosis.show_result(bench.run(user, collector, spec, mebibytes, seconds, timeout), bench.render, output)
+    collector = Collector(context.obj)
+    diagnosis.show_result(bench.run(user, collector, spec, mebibytes, seconds, timeout), bench.render, output)
 
 
 @app.command("support-bundle")
@@ -213,9 +214,9 @@ def save_support_bundle(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Save findings, metrics, resources, events, logs and kernel messages. Secrets are never read."""
-    with open_collector(context.obj) as collector:
-        states, files = support.gather(collector, seconds, lines)
-        diagnosis.save_bundle(file, states, files, output)
+    collector = Collector(context.obj)
+    states, files = support.gather(collector, seconds, lines)
+    diagnosis.save_bundle(file, states, files, output)
 
 
 app.command("dashboard")(dashboard.open_dashboard)
@@ -244,6 +245,8 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
 def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
     """Replace this process with `kubectl exec`, which takes over the standard streams and the exit status."""
     container = kubectl.choose_container(kubectl.list_driver_pods(), node)
+    # Nothing could end the proxy after this process has been replaced.
+    kubectl.stop_proxy()
     # A terminal would corrupt binary data, and would mix errors into the output.
     terminal = ["--tty"] if all(map(os.isatty, (0, 1, 2))) else []
     os.execvp("kubectl", kubectl.command("exec", "--stdin", *terminal, *container, "--", "curve", *arguments))
@@ -261,6 +264,8 @@ def main() -> None:
     # Temporary pods and the proxy must also be removed when the plugin is terminated.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+    # By default, warnings would go to the standard output, which may be JSON.
+    logs.configure("warning")
     exits.run_program(_dispatch)
 
 

@@ -15,7 +15,6 @@ from rich.table import Table
 from rich.text import Text
 
 from curve_kube.objects.core import Node
-from curve_kube.objects.decoding import from_manifest
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_operator import names
@@ -76,8 +75,8 @@ Survey = Mapping[str, NodeFacts | CurveError]
 
 def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, directory: str, timeout: float) -> Survey:
     """Inspect the selected Linux nodes from privileged pods, which must start within `timeout` seconds."""
-    nodes = kubectl.get("nodes", "--selector=" + ",".join(filter(None, ["kubernetes.io/os!=windows", selector])))
-    ready = [node["metadata"]["name"] for node in nodes if from_manifest(Node, node).is_ready]
+    nodes = kubectl.list(Node, labels=",".join(filter(None, ["kubernetes.io/os!=windows", selector])))
+    ready = [node.name for node in nodes if node.is_ready]
     if not ready:
         raise NotFound("no ready Linux node was found", todo="Check `kubectl get nodes` and --selector")
     unready = CurveError("the node is not ready", todo="Repair the node, or exclude it with --selector")
@@ -96,7 +95,7 @@ def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, director
             "label pod-security.kubernetes.io/enforce=privileged, and that you may create pods in it"
         )
         raise
-    return {node["metadata"]["name"]: found.get(node["metadata"]["name"], unready) for node in nodes}
+    return {node.name: found.get(node.name, unready) for node in nodes}
 
 
 def _pod_spec(base: dict[str, Any], node: str) -> dict[str, Any]:
@@ -124,7 +123,7 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
         after = time.time()
     except CurveError as error:
         return error
-    addresses = [each["ip"] for each in pod["status"].get("podIPs", [])]
+    addresses = [each.ip for each in pod.status.pod_ips]
     return NodeFacts(addresses, clock - (before + after) / 2, (after - before) / 2, **facts)
 
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
 from curve_kubectl import probe
 from curve_kubectl.client import Kubectl
@@ -28,15 +27,15 @@ def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict
         pods = [
             each
             for each in kubectl.list_driver_pods()
-            if inventory.component_of(from_manifest(Pod, each), kubectl.namespace) == "controller"
+            if inventory.component_of(each, kubectl.namespace) == "controller"
         ]
         if not pods:
             raise InvalidArgument(
                 f"Curve is not installed in the namespace {kubectl.namespace}, so its image is unknown",
                 todo="Name the Curve image with --image",
             )
-        image = next(each["image"] for each in pods[0]["spec"]["containers"] if each["name"] == "driver")
-        references = references or pods[0]["spec"].get("imagePullSecrets", [])
+        image = next(each.image for each in pods[0].spec.containers if each.name == "driver")
+        references = references or [{"name": each.name} for each in pods[0].spec.image_pull_secrets]
     return {
         "restartPolicy": "Never",
         "nodeSelector": {"kubernetes.io/os": "linux"},
@@ -64,15 +63,15 @@ def create(kubectl: Kubectl, purpose: str, specs: Sequence[dict[str, Any]]) -> I
         kubectl.run("delete", "pods", f"--selector={names.LABEL_INSTANCE}={run}", "--wait=false")
 
 
-def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> dict[str, Any]:
+def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
     """Return the running pod. Raises DeadlineExceeded with the cause at the monotonic time `deadline`."""
     while True:
-        (pod,) = kubectl.get("pod", name)
-        if pod["status"]["phase"] == "Running":
+        pod = kubectl.require(Pod, name)
+        if pod.status.phase == "Running":
             return pod
-        if pod["status"]["phase"] == "Failed" or time.monotonic() >= deadline:
-            warnings = kubectl.get("events", f"--field-selector=type=Warning,involvedObject.name={name}")
-            cause = "; ".join(each["message"] for each in warnings) or inventory.find_problem(from_manifest(Pod, pod))
+        if pod.status.phase == "Failed" or time.monotonic() >= deadline:
+            warnings = kubectl.list_events(f"type=Warning,involvedObject.name={name}")
+            cause = "; ".join(each.message for each in warnings) or inventory.find_problem(pod)
             raise DeadlineExceeded(
                 f"the pod {name} did not start: {cause}", todo="Check the image and the node, or raise --timeout"
             )

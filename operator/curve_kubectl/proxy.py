@@ -1,61 +1,97 @@
-"""Send many requests to the API server and to pods through one `kubectl proxy` process."""
+"""Reach the API server and pods with the user's credentials, through a `kubectl proxy` process."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import re
+import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from typing import Any
+import weakref
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Self
 
 import aiohttp
 
-from curve_kubectl.client import Kubectl
-from curve_storage.errors import NotFound, PermissionDenied, Unavailable
+from curve_kube import responses
+from curve_kube.connection import Request
+from curve_storage.errors import Unavailable
 
 _API_TIMEOUT_SECONDS = 30
 _SCRAPE_TIMEOUT_SECONDS = 10
 _MAX_REQUESTS = 32
-_PAGE_SIZE = 500
 _DATA_CHANNEL = 0
 _ERROR_CHANNEL = 1
 
 
-class ApiProxy:
-    """A read-only client of the API server. Its methods raise NotFound, PermissionDenied or Unavailable."""
+class ProxyProcess:
+    """A running `kubectl proxy`. It ends at `stop`, and otherwise with this object or this program.
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._session = session
+    Attributes:
+        socket: The path of its Unix socket.
+    """
+
+    def __init__(self, kubectl: Sequence[str]) -> None:
+        """Start the proxy with the command line `kubectl`, and wait until it listens. Raises Unavailable."""
+        # On a TCP port, the proxy would lend the user's credentials to everyone on this computer.
+        directory = tempfile.mkdtemp()
+        self.socket = f"{directory}/api"
+        command = [*kubectl, "proxy", f"--unix-socket={self.socket}", "--append-server-path"]
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        )
+        self.stop = weakref.finalize(self, _stop, self._process, directory)
+        assert self._process.stdout is not None
+        if not self._process.stdout.readline():
+            self.stop()
+            raise Unavailable("cannot start `kubectl proxy`", todo="Run it to see the cause")
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+
+def _stop(process: subprocess.Popen[bytes], directory: str) -> None:
+    with process:
+        process.kill()
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+class ProxyConnection:
+    """The connection of a `KubeClient` to the socket of a `kubectl proxy`. It also reads logs and metrics of pods."""
+
+    def __init__(self, socket: str) -> None:
+        self._session = aiohttp.ClientSession("http://localhost", connector=aiohttp.UnixConnector(socket))
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
 
-    async def read(self, path: str, **query: str | int) -> str:
-        """Return the body of a GET request."""
-        async with self._request(path, _API_TIMEOUT_SECONDS), self._session.get(path, params=query) as response:
-            text = (await response.read()).decode(errors="replace")
-        if response.ok:
-            return text
-        kind = {401: PermissionDenied, 403: PermissionDenied, 404: NotFound}.get(response.status, Unavailable)
-        raise kind(json.loads(text).get("message", text) if text.startswith("{") else text.strip(), where=path)
+    async def __aenter__(self) -> Self:
+        return self
 
-    async def list(self, api_version: str, plural: str, namespace: str = "") -> Sequence[dict[str, Any]]:
-        """Return the objects of a resource, each with its kind. There are none if its CRD is not installed."""
-        root = "/api/v1" if api_version == "v1" else f"/apis/{api_version}"
-        path = f"{root}/namespaces/{namespace}/{plural}" if namespace else f"{root}/{plural}"
-        objects: list[dict[str, Any]] = []
-        token = ""
-        while True:
-            try:
-                page = json.loads(await self.read(path, limit=_PAGE_SIZE, **{"continue": token}))
-            except NotFound:
-                return []
-            kind = page["kind"].removesuffix("List")
-            objects += [{"apiVersion": api_version, "kind": kind, **item} for item in page["items"]]
-            if not (token := page["metadata"].get("continue")):
-                return objects
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    @asynccontextmanager
+    async def send(self, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
+        async with (
+            self._request(request.path, request.watch_seconds + _API_TIMEOUT_SECONDS),
+            self._session.request(
+                request.method, request.path, params=request.query, headers=request.headers, json=request.body
+            ) as response,
+        ):
+            yield response
+
+    async def read_log(self, namespace: str, pod: str, container: str, *, previous: bool, lines: int) -> str:
+        """Return the last lines of a container's log, or with `previous` of its run before the latest restart."""
+        path = f"/api/v1/namespaces/{namespace}/pods/{pod}/log"
+        query = {"container": container, "previous": str(int(previous)), "tailLines": str(lines)}
+        async with self.send(Request("GET", path, query)) as response:
+            await responses.check_status(response, path)
+            return (await response.read()).decode(errors="replace")
 
     async def scrape(self, namespace: str, pod: str, port: int) -> tuple[str, float]:
         """Return a pod's metrics, and the time at which they arrived.
@@ -97,28 +133,3 @@ class ApiProxy:
             raise Unavailable(f"the API server answered with the status {error.status}", where=where) from None
         except aiohttp.ClientError as error:
             raise Unavailable(str(error), where=where) from None
-
-
-@asynccontextmanager
-async def connect(socket: str) -> AsyncIterator[ApiProxy]:
-    """Yield a client that reaches the API server through the Unix socket of a running `kubectl proxy`."""
-    async with aiohttp.ClientSession("http://localhost", connector=aiohttp.UnixConnector(socket)) as session:
-        yield ApiProxy(session)
-
-
-@contextmanager
-def serve(kubectl: Kubectl) -> Iterator[str]:
-    """Run `kubectl proxy` and yield its socket. Raises a CurveError if the API server is unreachable."""
-    kubectl.run("get", "--raw=/version")
-    # On a TCP port, the proxy would lend the user's credentials to everyone on this computer.
-    with tempfile.TemporaryDirectory() as directory:
-        path = f"{directory}/api"
-        command = kubectl.command("proxy", f"--unix-socket={path}", "--append-server-path")
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
-            try:
-                assert process.stdout is not None
-                if not process.stdout.readline():
-                    raise Unavailable("cannot start `kubectl proxy`", todo="Run it to see the cause")
-                yield path
-            finally:
-                process.kill()

@@ -11,11 +11,17 @@ import sys
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.console import Console
 
+from curve_kube.objects.access import ValidatingAdmissionPolicyBinding
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.custom import CurveCluster, CurveReplication
+from curve_kube.objects.meta import SELECTED_NODE
+from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass, VolumeAttributesClass
+from curve_kube.objects.workloads import Deployment
 from curve_kube.replication import Action, ClaimStatus, Request, SiteStatus
 from curve_kubectl import claim_backups, restore
 from curve_kubectl.claim_backups import printable
@@ -67,10 +73,10 @@ class _Operation:
         self._name = name
         self._deadline = time.monotonic() + seconds
         self._reported: set[str] = set()
-        self.spec = kubectl.get(_RESOURCE, name)[0]["spec"]
+        self.spec = kubectl.require(CurveReplication, name).settings
 
     def _read_status(self) -> SiteStatus:
-        return SiteStatus.model_validate(self._kubectl.get(_RESOURCE, self._name)[0]["status"])
+        return SiteStatus.model_validate(self._kubectl.require(CurveReplication, self._name).status)
 
     def _report(self, text: str) -> None:
         if text not in self._reported:
@@ -111,8 +117,8 @@ class _Operation:
 
     def ensure_namespace(self, namespace: str) -> Kubectl:
         """Create a namespace unless it exists, and return a client for it."""
-        user = Kubectl(self._kubectl.options, namespace)
-        if not user.run("get", "namespace", namespace, "--ignore-not-found", "--output=name").strip():
+        user = self._kubectl.in_namespace(namespace)
+        if user.get(Namespace, namespace) is None:
             user.run("create", "namespace", namespace)
         return user
 
@@ -122,12 +128,12 @@ class _Operation:
         Raises:
             FailedPrecondition: Some PVCs cannot be bound. All others are.
         """
-        classes = {each["metadata"]["name"]: each for each in user.get("storageclasses")}
+        classes = {each.name: each for each in user.list(StorageClass)}
         failures: dict[str, str] = {}
         retried: set[str] = set()
         while True:
             entries = self._list_entries(user.namespace)
-            claims = {each["metadata"]["name"]: each for each in user.get("pvc")}
+            claims = {each.name: each for each in user.list(PersistentVolumeClaim)}
             pending = []
             for entry in entries:
                 if entry.state == "Reserved" and not entry.message and entry.name not in failures:
@@ -159,7 +165,7 @@ class _Operation:
 
     def _list_entries(self, namespace: str) -> list[ClaimStatus]:
         status = self._read_status()
-        if namespace == self.spec["claims"]["namespace"]:
+        if namespace == self.spec.claims.namespace:
             return status.claims
         for drill in status.drills:
             if drill.namespace == namespace:
@@ -167,16 +173,20 @@ class _Operation:
         raise NotFound(f"the drill has ended, because the namespace {namespace} was deleted")
 
     def _provision(
-        self, user: Kubectl, entry: ClaimStatus, claim: Mapping[str, Any] | None, classes: Mapping[str, Any]
+        self,
+        user: Kubectl,
+        entry: ClaimStatus,
+        claim: PersistentVolumeClaim | None,
+        classes: Mapping[str, StorageClass],
     ) -> bool:
         """Take the next step towards a bound PVC. Return False if only a pod can take it."""
         if claim is None:
             manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
             old = manifest["spec"].get("storageClassName", "")
-            name = self._classes.get(old) or (entry.volume and self.spec.get("storageClassName")) or old
-            pod = self._kubectl.get("deployment", "curve-csi-controller")[0]["spec"]["template"]
+            name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
+            pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
             # A class of any other driver would provide an empty volume.
-            if restore.find_drivers([pod]).get(classes.get(name, {}).get("provisioner")) != bool(entry.shared):
+            if restore.find_drivers([pod]).get(classes.get(name, StorageClass()).provisioner) != bool(entry.shared):
                 raise NotFound(
                     f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
                 )
@@ -189,42 +199,42 @@ class _Operation:
             manifest["spec"]["storageClassName"] = name
             user.run("create", "--filename=-", stdin=json.dumps(manifest))
             return True
-        wanted = claim["spec"].get("volumeAttributesClassName")
-        if wanted and all(each["metadata"]["name"] != wanted for each in user.get("volumeattributesclasses")):
+        wanted = claim.spec.volume_attributes_class_name
+        if wanted and all(each.name != wanted for each in user.list(VolumeAttributesClass)):
             raise NotFound(f"this site has no VolumeAttributesClass {wanted!r}", todo="Create it")
-        storage_class = classes.get(claim["spec"].get("storageClassName", ""), {})
-        annotations = claim["metadata"].get("annotations", {})
-        has_node = restore.SELECTED_NODE in annotations
-        if storage_class.get("volumeBindingMode") == "WaitForFirstConsumer" and not has_node:
+        storage_class = classes.get(claim.spec.storage_class_name or "")
+        annotations = claim.metadata.annotations
+        has_node = SELECTED_NODE in annotations
+        if storage_class and storage_class.waits_for_consumer and not has_node:
             if not (node := restore.choose_node(user, storage_class)):
                 self._report(f"the PVC {entry.name} gets its data when a pod uses it")
                 return False
-            user.run("annotate", "pvc", entry.name, f"{restore.SELECTED_NODE}={node}")
+            user.run("annotate", "pvc", entry.name, f"{SELECTED_NODE}={node}")
         elif storage_class and _RETRY not in annotations:
-            provisioner = f"{_PROVISIONER}={storage_class['provisioner']}"
+            provisioner = f"{_PROVISIONER}={storage_class.provisioner}"
             user.run("annotate", "--overwrite", "pvc", entry.name, f"{_RETRY}=promoted", provisioner)
         return True
 
-    def _is_local(self, storage_class: Mapping[str, Any]) -> bool:
-        name = storage_class.get("parameters", {}).get("pool", DEFAULT_POOL)
-        clusters = self._kubectl.get(f"curveclusters.{names.GROUP}") if name != DEFAULT_POOL else []
-        pools = [pool for each in clusters for pool in each["spec"].get("storage", {}).get("pools", ())]
+    def _is_local(self, storage_class: StorageClass) -> bool:
+        name = storage_class.parameters.get("pool", DEFAULT_POOL)
+        clusters = self._kubectl.list(CurveCluster) if name != DEFAULT_POOL else []
+        pools = [pool for each in clusters for pool in each.spec.get("storage", {}).get("pools", ())]
         return any(each["name"] == name and each.get("local") for each in pools)
 
-    def _report_events(self, user: Kubectl, claims: Sequence[Mapping[str, Any]]) -> None:
-        events = user.get("events", "--field-selector=reason=ProvisioningFailed", "--sort-by=.lastTimestamp")
-        messages = {each["involvedObject"].get("uid"): each["message"] for each in events}
+    def _report_events(self, user: Kubectl, claims: Sequence[PersistentVolumeClaim]) -> None:
+        events = user.list_events("reason=ProvisioningFailed")
+        messages = {each.involved_object.uid: each.message for each in events}
         for claim in claims:
-            message = messages.get(claim["metadata"]["uid"], "").rpartition("desc = ")[2]
+            message = messages.get(claim.uid, "").rpartition("desc = ")[2]
             # That refusal is from before the promotion.
             if message and NOT_PRIMARY not in message:
-                self._report(f"{claim['metadata']['name']}: {message}")
+                self._report(f"{claim.name}: {message}")
 
 
 def _warn_if_unprotected(kubectl: Kubectl) -> None:
     """Print a warning unless the admission policy that keeps replicated PVCs from being deleted is known to exist."""
     try:
-        kubectl.get("validatingadmissionpolicybindings", f"{kubectl.namespace}-curve-replicated-pvc-deletion")
+        kubectl.require(ValidatingAdmissionPolicyBinding, f"{kubectl.namespace}-curve-replicated-pvc-deletion")
     except NotFound:
         print(_UNPROTECTED, file=sys.stderr)
     except CurveError as error:
@@ -243,14 +253,14 @@ def _render_claims(out: Console, entries: Sequence[ClaimStatus], point: str | No
             print(f"PVC {each.name}: {printable(each.message)}")
 
 
-def _render_status(out: Console, resources: Sequence[Mapping[str, Any]]) -> None:
+def _render_status(out: Console, resources: Sequence[CurveReplication]) -> None:
     if not resources:
         print("There are no CurveReplications.")
     for resource in resources:
-        status = SiteStatus.model_validate(resource["status"])
+        status = SiteStatus.model_validate(resource.status)
         role = status.role or "no role"
         point = status.last_sync_time
-        print(f"{resource['metadata']['name']}: {role}, {status.phase}, last point {point or 'none'}")
+        print(f"{resource.name}: {role}, {status.phase}, last point {point or 'none'}")
         if status.message and not status.message.startswith("PVC "):
             print(printable(status.message))
         _render_claims(out, status.claims, point)
@@ -270,8 +280,9 @@ def show_status(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show this site's role, and the time to which a failover would return each PVC."""
-    resources = context.obj.get(_RESOURCE, *([name] if name else []))
-    data = [{"name": each["metadata"]["name"], **each["status"]} for each in resources]
+    kubectl: Kubectl = context.obj
+    resources = [kubectl.require(CurveReplication, name)] if name else kubectl.list(CurveReplication)
+    data = [{"name": each.name, **each.status} for each in resources]
     show(data, output, lambda out: _render_status(out, resources))
     if resources:
         _warn_if_unprotected(context.obj)
@@ -310,7 +321,7 @@ def promote(
     operation = _Operation(context.obj, name, timeout, classes)
     status, _ = operation.request("Promote", force=force)
     print(f"This site is the primary of {name}, as of {status.last_sync_time or 'its start'}.", flush=True)
-    operation.bind_claims(operation.ensure_namespace(operation.spec["claims"]["namespace"]), status.last_sync_time)
+    operation.bind_claims(operation.ensure_namespace(operation.spec.claims.namespace), status.last_sync_time)
 
 
 @app.command()
@@ -327,7 +338,7 @@ def demote(
     Shared PVCs are backed up and then deleted, so that no pod can use their outdated files.
     """
     operation = _Operation(context.obj, name, timeout)
-    user = Kubectl(context.obj.options, operation.spec["claims"]["namespace"])
+    user = context.obj.in_namespace(operation.spec.claims.namespace)
     _warn_if_unprotected(context.obj)
     status, request = operation.request("Demote", force=force)
     for claim, backup in request.backups.items():

@@ -12,12 +12,15 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from curve_kube.objects.core import Node
-from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.core import Namespace, Node
+from curve_kube.objects.meta import SELECTED_NODE
+from curve_kube.objects.pods import Pod, PodTemplate
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
 from curve_kubectl import claim_backups
 from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time, printable
 from curve_kubectl.client import Curve, Kubectl
@@ -28,8 +31,6 @@ from curve_storage.telemetry.claims import NAMESPACE_LABEL
 from curve_storage.units import format_size
 
 POLL_SECONDS = 3.0
-SELECTED_NODE = "volume.kubernetes.io/selected-node"
-_SNAPSHOTS, _CONTENTS = (f"{kind}.snapshot.storage.k8s.io" for kind in ("volumesnapshots", "volumesnapshotcontents"))
 _COLUMNS = (
     Column("NAMESPACE", lambda row: row["namespace"]),
     Column("PVC", lambda row: row["name"]),
@@ -63,7 +64,7 @@ class Restore:
     backup: ClaimBackup
     namespace: str
     history: Sequence[ClaimBackup] = ()
-    storage_class: Mapping[str, Any] = field(default_factory=dict)
+    storage_class: StorageClass = field(default_factory=StorageClass)
     result: str = "planned"
     last_event: str = ""
     local: bool = False
@@ -75,12 +76,12 @@ class Restore:
         self.result = "failed"
         self.report(f"cannot restore the PVC: {cause}")
 
-    def is_source_of(self, claim: Mapping[str, Any]) -> bool:
+    def is_source_of(self, claim: PersistentVolumeClaim) -> bool:
         return _source_of(claim) == claim_backups.source_name(self.backup, self.namespace)
 
 
-def _source_of(claim: Mapping[str, Any]) -> str:
-    return str(claim["spec"].get("dataSource", {}).get("name", ""))
+def _source_of(claim: PersistentVolumeClaim) -> str:
+    return claim.spec.data_source.name if claim.spec.data_source else ""
 
 
 def _warn(warnings: Sequence[str]) -> None:
@@ -129,7 +130,7 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
 
     `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
     """
-    classes = {each["metadata"]["name"]: each for each in kubectl.get("storageclasses")}
+    classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
     earlier: dict[str, ClaimBackup] = {}
     for each in restores:
@@ -139,22 +140,22 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
             source = sources.get(_source_of(claim), each.backup)
             if source != each.backup and not source.shared:
                 earlier[each.namespace] = source
-            if claim["status"].get("phase") != "Bound":
+            if claim.status.phase != "Bound":
                 each.backup = source
         name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
-        each.storage_class = classes.get(name, {})
-        if claim and "deletionTimestamp" in claim["metadata"]:
+        each.storage_class = classes.get(name, StorageClass())
+        if claim and claim.is_deleting:
             each.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
         elif claim and not each.is_source_of(claim):
             each.result = "exists"
             each.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
-        elif drivers.get(each.storage_class.get("provisioner", "")) != each.backup.shared:
+        elif drivers.get(each.storage_class.provisioner) != each.backup.shared:
             each.fail(
                 f"this Curve cluster has no StorageClass {name!r} for {'shared' if each.backup.shared else 'block'} "
                 f"volumes. Create it, or choose another with --class {each.backup.storage_class}=NAME"
             )
         elif claim:
-            each.result = "restored" if claim["status"].get("phase") == "Bound" else "pending"
+            each.result = "restored" if claim.status.phase == "Bound" else "pending"
     unfinished = {each.namespace for each in restores if each.result == "planned" and not each.backup.shared}
     _warn(
         [
@@ -175,8 +176,8 @@ def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request
     filesystems = curve("fs", "list") if any(each.backup.shared for each in encrypted) else []
     encrypted_filesystems = {each["name"] for each in filesystems if each["encrypted"]}
     for each in encrypted:
-        name = each.storage_class["metadata"]["name"]
-        parameters = each.storage_class.get("parameters", {})
+        name = each.storage_class.name
+        parameters = each.storage_class.parameters
         if parameters.get("encrypted") == "true" or parameters.get("filesystem") in encrypted_filesystems:
             continue
         problem = f"it was encrypted, but the StorageClass {name!r} " + (
@@ -193,19 +194,19 @@ def mark_local(curve: Curve, restores: Sequence[Restore]) -> None:
 
     A pool that does not exist yet also counts, because it may be local.
     """
-    named = [each for each in restores if each.storage_class.get("parameters", {}).get("pool")]
+    named = [each for each in restores if each.storage_class.parameters.get("pool")]
     # A local pool is listed only with its node.
     listed = {each["name"] for each in curve("pool", "list")} if named else set()
     for each in named:
-        each.local = each.storage_class["parameters"]["pool"] not in listed
+        each.local = each.storage_class.parameters["pool"] not in listed
 
 
 def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:
-    return {each.namespace: Kubectl(kubectl.options, each.namespace) for each in restores}
+    return {each.namespace: kubectl.in_namespace(each.namespace) for each in restores}
 
 
-def _list_claims(user: Kubectl) -> dict[str, dict[str, Any]]:
-    return {each["metadata"]["name"]: each for each in user.get("pvc")}
+def _list_claims(user: Kubectl) -> dict[str, PersistentVolumeClaim]:
+    return {each.name: each for each in user.list(PersistentVolumeClaim)}
 
 
 def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
@@ -213,13 +214,13 @@ def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     planned = [each for each in restores if each.result == "planned"]
     clients = _clients(kubectl, planned)
     for namespace, user in clients.items():
-        if not user.run("get", "namespace", namespace, "--ignore-not-found", "--output=name").strip():
+        if user.get(Namespace, namespace) is None:
             user.run("create", "namespace", namespace)
         # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
         clean_up(user)
     for each in planned:
-        name = each.storage_class["metadata"]["name"]
-        driver = each.storage_class["provisioner"]
+        name = each.storage_class.name
+        driver = each.storage_class.provisioner
         items = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
         try:
             # The PVC comes last and alone, so that it never exists without its source.
@@ -239,8 +240,8 @@ def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
     while pending := [each for each in restores if each.result == "pending"]:
         for namespace, user in _clients(kubectl, pending).items():
             claims = _list_claims(user)
-            events = user.get("events", "--field-selector=reason=ProvisioningFailed", "--sort-by=.lastTimestamp")
-            messages = {each["involvedObject"].get("uid"): each["message"] for each in events}
+            events = user.list_events("reason=ProvisioningFailed")
+            messages = {each.involved_object.uid: each.message for each in events}
             for each in pending:
                 if each.namespace == namespace:
                     _follow(user, each, claims.get(each.backup.name), messages)
@@ -250,20 +251,20 @@ def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
             time.sleep(POLL_SECONDS)
 
 
-def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, messages: Mapping[str, str]) -> None:
+def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None, messages: Mapping[str, str]) -> None:
     if claim is None or not restore.is_source_of(claim):
         restore.fail("it was deleted in the meantime")
         return
-    if claim["status"].get("phase") == "Bound":
+    if claim.status.phase == "Bound":
         restore.result = "restored"
         return
     # The provisioner reports a download that is still running as a failure, with its progress.
-    message = messages.get(claim["metadata"]["uid"], "").rpartition("desc = ")[2]
+    message = messages.get(claim.uid, "").rpartition("desc = ")[2]
     if message and message != restore.last_event:
         restore.last_event = message
         restore.report(message)
-    binds_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
-    if binds_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
+    binds_late = restore.storage_class.waits_for_consumer
+    if binds_late and SELECTED_NODE not in claim.metadata.annotations:
         if not restore.local and (node := choose_node(user, restore.storage_class)):
             user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
         else:
@@ -271,12 +272,12 @@ def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, me
             restore.report("the download begins when a pod uses the PVC. Repeat the command afterwards to clean up")
 
 
-def choose_node(user: Kubectl, storage_class: Mapping[str, Any]) -> str:
+def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
     """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods."""
-    if storage_class.get("allowedTopologies") or storage_class.get("parameters", {}).get("accessibility") == "zone":
+    if storage_class.allowed_topologies or storage_class.parameters.get("accessibility") == "zone":
         return ""
-    nodes = user.get("nodes", f"--selector=topology.{storage_class['provisioner']}/reachable=true")
-    return next((str(each["metadata"]["name"]) for each in nodes if from_manifest(Node, each).is_ready), "")
+    nodes = user.list(Node, labels=f"topology.{storage_class.provisioner}/reachable=true")
+    return next((each.name for each in nodes if each.is_ready), "")
 
 
 def clean_up(user: Kubectl) -> None:
@@ -284,11 +285,12 @@ def clean_up(user: Kubectl) -> None:
 
     Those that an unbound PVC still refers to are kept, and so are the backups themselves.
     """
-    for kind in (_SNAPSHOTS, _CONTENTS):
-        found = {each["metadata"]["name"] for each in user.get(kind, f"--selector={RESTORED_LABEL}={user.namespace}")}
-        needed = {_source_of(each) for each in user.get("pvc") if each["status"].get("phase") != "Bound"}
+    for kind in (VolumeSnapshot, VolumeSnapshotContent):
+        found = {each.name for each in user.list(kind, labels=f"{RESTORED_LABEL}={user.namespace}")}
+        needed = {_source_of(each) for each in user.list(PersistentVolumeClaim) if each.status.phase != "Bound"}
         if unused := sorted(found - needed):
-            user.run("delete", kind, *unused, "--ignore-not-found", timeout=600)
+            plural = f"{kind.resource.plural}.snapshot.storage.k8s.io"
+            user.run("delete", plural, *unused, "--ignore-not-found", timeout=600)
 
 
 def run(
@@ -307,11 +309,11 @@ def run(
     return restores
 
 
-def find_drivers(pods: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
+def find_drivers(pods: Sequence[Pod | PodTemplate]) -> dict[str, bool]:
     """Return the names of the CSI drivers that these pods serve, and whether each is the file system driver."""
     drivers = {}
-    for container in (each for pod in pods for each in pod["spec"]["containers"]):
-        arguments = dict(each.partition("=")[::2] for each in container.get("args") or [])
+    for container in (each for pod in pods for each in pod.spec.containers):
+        arguments = dict(each.partition("=")[::2] for each in container.args)
         if "--driver-name" in arguments:
             drivers[arguments["--driver-name"]] = arguments.get("--kind") == "fs"
         if "--fs-driver-name" in arguments:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Any
 
 from msgspec import Struct
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.meta import KubeObject
 from curve_operator import names
 from curve_storage.cli.output import printable, size, styled_state
 from curve_storage.diagnosis.causes import fold
@@ -46,7 +47,7 @@ class Summary(Struct, kw_only=True):
     unknown: dict[str, str]
 
 
-def summarize(states: Sequence[ClusterState], objects: Sequence[dict[str, Any]], namespace: str) -> Summary:
+def summarize(states: Sequence[ClusterState], objects: Sequence[KubeObject], namespace: str) -> Summary:
     """Return the summary that `kubectl curve status` shows for the cluster in `namespace`.
 
     `states` are consecutive states of the cluster, and `objects` are the Kubernetes objects that were read for them.
@@ -57,7 +58,7 @@ def summarize(states: Sequence[ClusterState], objects: Sequence[dict[str, Any]],
     backups = [
         datetime.fromisoformat(stamp).timestamp()
         for each in objects
-        if each["metadata"].get("namespace") == namespace and (stamp := each.get("status", {}).get("lastBackup"))
+        if isinstance(each, CurveCluster) and each.namespace == namespace and (stamp := each.status.get("lastBackup"))
     ]
     remaining = state.values("curve_rebuild_remaining_bytes")
     copied = sum(state.values("curve_rebuild_bytes_total")) - sum(before.values("curve_rebuild_bytes_total"))

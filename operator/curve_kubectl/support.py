@@ -4,27 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
 
-from curve_kube.objects.decoding import from_manifest
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import NetworkPolicy, Node, ResourceQuota, Service
+from curve_kube.objects.custom import CustomResource
+from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.pods import Pod
-from curve_kubectl import proxy
+from curve_kube.objects.storage import CSIDriver, StorageClass
+from curve_kube.objects.workloads import DaemonSet, Deployment, Job, PodDisruptionBudget, StatefulSet
 from curve_kubectl.collector import Collector
+from curve_kubectl.proxy import ProxyConnection
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory, names
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import CurveError
 
-_WORKLOADS = {
-    "v1": ("services", "resourcequotas"),
-    "apps/v1": ("deployments", "statefulsets", "daemonsets"),
-    "batch/v1": ("jobs",),
-    "networking.k8s.io/v1": ("networkpolicies",),
-    "policy/v1": ("poddisruptionbudgets",),
-}
+_WORKLOADS: tuple[type[KubeObject], ...] = (
+    Service,
+    ResourceQuota,
+    Deployment,
+    StatefulSet,
+    DaemonSet,
+    Job,
+    NetworkPolicy,
+    PodDisruptionBudget,
+)
 """The further resources to save. Never add ConfigMaps or Secrets, which also hold Helm's releases."""
 
 
@@ -35,13 +42,14 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
     """
     states = collector.sample(seconds)
     problems: list[str] = []
-    objects = _select_objects(collector) + asyncio.run(_list_workloads(collector, problems))
-    trusted = (None, "", collector.kubectl.namespace)
+    selected = _select_objects(collector)
+    objects = asyncio.run(_read_manifests(collector, selected, problems))
+    trusted = (None, "", collector.namespace)
     redactor = Redactor([each for each in objects if each["metadata"].get("namespace") in trusted])
 
     def read_texts() -> Iterator[tuple[str, str]]:
-        for pod in objects:
-            if pod["kind"] == "Pod":
+        for pod in selected:
+            if isinstance(pod, Pod):
                 yield from asyncio.run(_read_logs(collector, pod, lines, problems))
         yield from _read_kernel_messages(collector, lines, problems)
         yield "not-collected.txt", "".join(f"{each}\n" for each in problems)
@@ -56,68 +64,67 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
     return redact_states(states, redactor.redact_text), ((name, text.encode()) for name, text in files)
 
 
-def _path(item: dict[str, Any]) -> str:
+def _path(item: Manifest) -> str:
     return "/".join(filter(None, (item["metadata"].get("namespace"), item["metadata"]["name"])))
 
 
-def _is_curves(item: dict[str, Any]) -> bool:
-    labels = item["metadata"].get("labels") or {}
+def _is_curves(labels: Mapping[str, str]) -> bool:
     return labels.get(names.LABEL_NAME) in inventory.APPLICATIONS or labels.get("app.kubernetes.io/part-of") == "curve"
 
 
-def _select_objects(collector: Collector) -> list[dict[str, Any]]:
+def _select_objects(collector: Collector) -> list[KubeObject]:
     """Return the objects to save in full. Events and users' pods are saved only as records in the states."""
     subjects = inventory.list_subjects(collector.records)
-    own_namespace = collector.kubectl.namespace
 
-    def is_selected(item: dict[str, Any]) -> bool:
-        kind = item["kind"]
-        namespace = item["metadata"].get("namespace", "")
-        if kind == "Pod":
+    def is_selected(item: KubeObject) -> bool:
+        if isinstance(item, Pod):
             # The operator may run in another namespace.
-            return (
-                bool(inventory.component_of(from_manifest(Pod, item), own_namespace))
-                or inventory.component_of(from_manifest(Pod, item), namespace) == "operator"
-            )
-        if item["apiVersion"] == names.API and namespace == own_namespace:
+            is_operator = inventory.component_of(item, item.namespace) == "operator"
+            return is_operator or bool(inventory.component_of(item, collector.namespace))
+        if isinstance(item, CustomResource) and item.namespace == collector.namespace:
             return True
-        if kind == "StorageClass":
-            return "curve" in item["provisioner"] or _is_curves(item)
-        return kind in ("Node", "CSIDriver") or (kind, namespace, item["metadata"]["name"]) in subjects
+        if isinstance(item, StorageClass):
+            return "curve" in item.provisioner or _is_curves(item.metadata.labels)
+        return isinstance(item, Node | CSIDriver) or (item.resource.kind, item.namespace, item.name) in subjects
 
     return list(filter(is_selected, collector.objects))
 
 
-async def _list_workloads(collector: Collector, problems: list[str]) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = []
-    async with proxy.connect(collector.socket) as api:
-        for version, plurals in _WORKLOADS.items():
-            for plural in plurals:
-                try:
-                    found += filter(_is_curves, await api.list(version, plural, collector.kubectl.namespace))
-                except CurveError as error:
-                    problems.append(str(error))
+async def _read_manifests(collector: Collector, selected: Sequence[KubeObject], problems: list[str]) -> list[Manifest]:
+    """Return the selected objects and Curve's workloads with all their fields, of which the collector has only some."""
+    uids = {each.uid for each in selected}
+    kinds = [kind for kind in inventory.KINDS if any(isinstance(each, kind) for each in selected)]
+    found: list[Manifest] = []
+    async with KubeClient(ProxyConnection(collector.socket)) as kube:
+        for kind in (*kinds, *_WORKLOADS):
+            is_workload = kind in _WORKLOADS
+            namespace = collector.namespace if is_workload or kind.resource.kind in collector.failures else ""
+            try:
+                async for manifest in kube.list_manifests(kind, namespace, missing_ok=True):
+                    metadata = manifest["metadata"]
+                    if metadata["uid"] in uids or (is_workload and _is_curves(metadata.get("labels") or {})):
+                        found.append(manifest)
+            except CurveError as error:
+                problems.append(str(error))
     return found
 
 
-async def _read_logs(
-    collector: Collector, pod: dict[str, Any], lines: int, problems: list[str]
-) -> list[tuple[str, str]]:
-    path = "/api/v1/namespaces/{namespace}/pods/{name}/log".format_map(pod["metadata"])
+async def _read_logs(collector: Collector, pod: Pod, lines: int, problems: list[str]) -> list[tuple[str, str]]:
     logs: list[tuple[str, str]] = []
 
-    async def read(container: str, previous: bool) -> None:
-        name = f"logs/{_path(pod)}/{container}{'.previous' if previous else ''}.log"
+    async def read(container: str, *, previous: bool) -> None:
+        name = f"logs/{pod.namespace}/{pod.name}/{container}{'.previous' if previous else ''}.log"
         try:
-            logs.append((name, await api.read(path, container=container, previous=int(previous), tailLines=lines)))
+            text = await connection.read_log(pod.namespace, pod.name, container, previous=previous, lines=lines)
+            logs.append((name, text))
         except CurveError as error:
             problems.append(f"{name}: {error.what}")
 
-    containers = pod["status"].get("initContainerStatuses", []) + pod["status"].get("containerStatuses", [])
-    async with proxy.connect(collector.socket) as api:
+    containers = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    async with ProxyConnection(collector.socket) as connection:
         await asyncio.gather(
-            *(read(each["name"], False) for each in containers),
-            *(read(each["name"], True) for each in containers if each["restartCount"]),
+            *(read(each.name, previous=False) for each in containers),
+            *(read(each.name, previous=True) for each in containers if each.restart_count),
         )
     return logs
 

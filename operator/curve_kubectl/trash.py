@@ -9,6 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.meta import PROVISIONED_BY, ObjectReference
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.options import OutputOption
 from curve_storage.cli.output import Column, Format, show_rows
@@ -60,7 +63,7 @@ def restoring_manifests(claim: DeletedClaim, name: str) -> list[dict[str, Any]]:
     reference = claim.spec["claimRef"] | {"name": name}
     storage = {"storage": format_quantity(claim.size)}
     # The annotation makes the provisioner delete the volume again when the PVC is deleted.
-    annotations = {"pv.kubernetes.io/provisioned-by": claim.spec["csi"]["driver"]}
+    annotations = {PROVISIONED_BY: claim.spec["csi"]["driver"]}
     volume = {
         "metadata": {"name": claim.persistent_volume, "annotations": annotations},
         "spec": claim.spec | {"claimRef": reference, "capacity": storage},
@@ -106,22 +109,20 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
         )
     name = new_name or claim.name
     volume_manifest, claim_manifest = restoring_manifests(claim, name)
-    old_claim = user.find("pvc", name)
-    old_volume = user.find("pv", claim.persistent_volume)
-    if old_claim and old_claim["spec"].get("volumeName") != claim.persistent_volume:
+    old_claim = user.get(PersistentVolumeClaim, name)
+    old_volume = user.get(PersistentVolume, claim.persistent_volume)
+    if old_claim and old_claim.spec.volume_name != claim.persistent_volume:
         raise AlreadyExists(
             f"cannot restore {target}: the namespace {user.namespace} has another PVC named {name}",
             todo="Choose another name with --to",
         )
     # While it exists, the provisioner may repeat its request to delete the volume.
-    if old_volume and (
-        "deletionTimestamp" in old_volume["metadata"] or old_volume["status"].get("phase") in ("Released", "Failed")
-    ):
+    if old_volume and (old_volume.is_deleting or old_volume.status.phase in ("Released", "Failed")):
         raise Unavailable(
             f"cannot restore {target}: its PersistentVolume {claim.persistent_volume} is still being deleted",
             todo="Repeat the command when it is gone",
         )
-    if old_volume and (bound := old_volume["spec"].get("claimRef", {}).get("name")) != name:
+    if old_volume and (bound := (old_volume.spec.claim_ref or ObjectReference()).name) != name:
         raise AlreadyExists(
             f"cannot restore {target} as {name}: an earlier attempt has reserved its volume for the PVC {bound}",
             todo=f"Repeat the command with --to {bound}",
@@ -142,10 +143,10 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
 
 def _is_namespace_newer(user: Kubectl, claim: DeletedClaim) -> bool:
     """Return whether the user's namespace was created after the PVC's volume."""
-    found = user.find("namespace", user.namespace)
+    found = user.get(Namespace, user.namespace)
     if found is None:
         return False
-    return datetime.fromisoformat(found["metadata"]["creationTimestamp"]) > datetime.fromisoformat(claim.created)
+    return datetime.fromisoformat(found.metadata.creation_timestamp) > datetime.fromisoformat(claim.created)
 
 
 def _in_controller(kubectl: Kubectl) -> Curve:

@@ -12,6 +12,9 @@ from unittest.mock import patch
 
 from curve_csi.block.trash import record_persistent_volume
 from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.storage import PersistentVolume
 from curve_kubectl import trash
 from curve_kubectl.migrate import manifests
 from curve_kubectl.migrate.state import Migration, Request, find_migration
@@ -79,9 +82,9 @@ class KubernetesRecords(Sample):
             assert disk_setup.load_owner("") == disk_setup.Owner("uid", "ns/curve", "cluster-id", served=True)
         assert records["derived"] == _derived_names()
 
-        _, migration = find_migration([{"metadata": {"annotations": records["migration"]}}])
+        _, migration = find_migration([PersistentVolume(ObjectMeta(annotations=records["migration"]))])
         assert (migration.claim["uid"], migration.target_claim) == ("claim-uid", "migrate-1-target")
-        final = manifests.build_final_claim(migration, _VOLUME)
+        final = manifests.build_final_claim(migration, from_manifest(PersistentVolume, _VOLUME))
         assert (final["metadata"]["name"], final["metadata"]["labels"]) == ("orders", {"app": "shop"})
         assert _CLAIM["spec"].items() <= final["spec"].items()
 

@@ -1,4 +1,4 @@
-"""The kinds with which a client obtains a certificate, or has a token or a permission checked."""
+"""The kinds that control access: requests for certificates, reviews of tokens and permissions, and admission."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class CertificateSigningRequest(KubeObject, frozen=True):
     """The request for a certificate."""
 
     resource: ClassVar[Resource] = Resource(
-        "certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests"
+        "certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests", is_namespaced=False
     )
     spec: SigningSpec = field(default_factory=SigningSpec)
     status: SigningStatus = field(default_factory=SigningStatus)
@@ -55,7 +55,9 @@ class TokenStatus(Record, frozen=True):
 class TokenReview(KubeObject, frozen=True):
     """The question to whom a token belongs. It is only created, and the response has the answer."""
 
-    resource: ClassVar[Resource] = Resource("authentication.k8s.io/v1", "TokenReview", "tokenreviews")
+    resource: ClassVar[Resource] = Resource(
+        "authentication.k8s.io/v1", "TokenReview", "tokenreviews", is_namespaced=False
+    )
     status: TokenStatus = field(default_factory=TokenStatus)
 
 
@@ -68,5 +70,18 @@ class AccessStatus(Record, frozen=True):
 class SubjectAccessReview(KubeObject, frozen=True):
     """The question whether a user has a permission. It is only created, and the response has the answer."""
 
-    resource: ClassVar[Resource] = Resource("authorization.k8s.io/v1", "SubjectAccessReview", "subjectaccessreviews")
+    resource: ClassVar[Resource] = Resource(
+        "authorization.k8s.io/v1", "SubjectAccessReview", "subjectaccessreviews", is_namespaced=False
+    )
     status: AccessStatus = field(default_factory=AccessStatus)
+
+
+class ValidatingAdmissionPolicyBinding(KubeObject, frozen=True):
+    """The object that puts an admission policy into effect."""
+
+    resource: ClassVar[Resource] = Resource(
+        "admissionregistration.k8s.io/v1",
+        "ValidatingAdmissionPolicyBinding",
+        "validatingadmissionpolicybindings",
+        is_namespaced=False,
+    )

@@ -1,4 +1,4 @@
-"""Nodes, namespaces, Secrets, ConfigMaps, Services, events and Leases."""
+"""Nodes, namespaces, Secrets, ConfigMaps, Services, NetworkPolicies, quotas, events and Leases."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from msgspec import field
 
-from curve_kube.objects.meta import Condition, KubeObject, ObjectReference, Record, Resource, is_true
+from curve_kube.objects.meta import Condition, KubeObject, ObjectReference, Present, Record, Resource, is_true
 
 
 class Taint(Record, frozen=True):
@@ -42,7 +42,7 @@ class NodeStatus(Record, frozen=True):
 class Node(KubeObject, frozen=True):
     """A node."""
 
-    resource: ClassVar[Resource] = Resource("v1", "Node", "nodes")
+    resource: ClassVar[Resource] = Resource("v1", "Node", "nodes", is_namespaced=False)
     spec: NodeSpec = field(default_factory=NodeSpec)
     status: NodeStatus = field(default_factory=NodeStatus)
 
@@ -54,7 +54,7 @@ class Node(KubeObject, frozen=True):
 class Namespace(KubeObject, frozen=True):
     """A namespace."""
 
-    resource: ClassVar[Resource] = Resource("v1", "Namespace", "namespaces")
+    resource: ClassVar[Resource] = Resource("v1", "Namespace", "namespaces", is_namespaced=False)
 
 
 class Secret(KubeObject, frozen=True):
@@ -91,6 +91,18 @@ class Service(KubeObject, frozen=True):
     spec: ServiceSpec = field(default_factory=ServiceSpec)
 
 
+class NetworkPolicy(KubeObject, frozen=True):
+    """A NetworkPolicy."""
+
+    resource: ClassVar[Resource] = Resource("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies")
+
+
+class QuotaSpec(Record, frozen=True):
+    """The spec of a ResourceQuota. With a `scope_selector`, it counts only some objects."""
+
+    scope_selector: Present | None = None
+
+
 class QuotaStatus(Record, frozen=True):
     """The limits of a ResourceQuota and their use, as quantities by the name of the resource."""
 
@@ -102,6 +114,7 @@ class ResourceQuota(KubeObject, frozen=True):
     """The limits of a namespace."""
 
     resource: ClassVar[Resource] = Resource("v1", "ResourceQuota", "resourcequotas")
+    spec: QuotaSpec = field(default_factory=QuotaSpec)
     status: QuotaStatus = field(default_factory=QuotaStatus)
 
 

@@ -25,7 +25,7 @@ class CustomResourceDefinition(KubeObject, frozen=True):
     """The definition of a custom kind."""
 
     resource: ClassVar[Resource] = Resource(
-        "apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions"
+        "apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions", is_namespaced=False
     )
 
 

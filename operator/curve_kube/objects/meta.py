@@ -37,10 +37,15 @@ class Resource:
     api_version: str
     kind: str
     plural: str
+    is_namespaced: bool = True
 
 
 class Record(msgspec.Struct, frozen=True, rename="camel"):
     """A part of a Kubernetes object. Every field needs a default, because the API server omits empty values."""
+
+
+class Present(Record, frozen=True):
+    """A part of an object of which only the presence matters."""
 
 
 class ObjectReference(Record, frozen=True):

@@ -6,11 +6,7 @@ from typing import ClassVar
 
 from msgspec import field
 
-from curve_kube.objects.meta import Condition, KubeObject, ObjectMeta, Record, Resource, is_true
-
-
-class Present(Record, frozen=True):
-    """A part of an object of which only the presence matters."""
+from curve_kube.objects.meta import Condition, KubeObject, ObjectMeta, Present, Record, Resource, is_true
 
 
 class ClaimSource(Record, frozen=True):

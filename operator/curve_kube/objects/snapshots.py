@@ -73,7 +73,9 @@ class ContentStatus(Record, frozen=True):
 class VolumeSnapshotContent(KubeObject, frozen=True):
     """The link between a VolumeSnapshot and the driver's snapshot."""
 
-    resource: ClassVar[Resource] = Resource(_API, "VolumeSnapshotContent", "volumesnapshotcontents")
+    resource: ClassVar[Resource] = Resource(
+        _API, "VolumeSnapshotContent", "volumesnapshotcontents", is_namespaced=False
+    )
     spec: ContentSpec = field(default_factory=ContentSpec)
     status: ContentStatus = field(default_factory=ContentStatus)
 
@@ -81,7 +83,7 @@ class VolumeSnapshotContent(KubeObject, frozen=True):
 class VolumeSnapshotClass(KubeObject, frozen=True):
     """A VolumeSnapshotClass."""
 
-    resource: ClassVar[Resource] = Resource(_API, "VolumeSnapshotClass", "volumesnapshotclasses")
+    resource: ClassVar[Resource] = Resource(_API, "VolumeSnapshotClass", "volumesnapshotclasses", is_namespaced=False)
     driver: str = ""
     deletion_policy: str = ""
     parameters: dict[str, str] = {}

@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 from msgspec import field
 
-from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, ObjectReference, Record, Resource
+from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, ObjectReference, Present, Record, Resource
 
 _API: Final = "storage.k8s.io/v1"
 
@@ -71,11 +71,14 @@ class VolumeSpec(Record, frozen=True):
     """The spec of a PersistentVolume. `claim_ref` remains after its PVC has been deleted."""
 
     csi: CsiSource | None = None
+    host_path: Present | None = None
+    node_affinity: Present | None = None
     claim_ref: ObjectReference | None = None
     capacity: StorageAmount = field(default_factory=StorageAmount)
     access_modes: tuple[str, ...] = ()
     storage_class_name: str = ""
     volume_mode: str = "Filesystem"
+    volume_attributes_class_name: str = ""
     persistent_volume_reclaim_policy: str = ""
 
 
@@ -88,7 +91,7 @@ class VolumeStatus(Record, frozen=True):
 class PersistentVolume(KubeObject, frozen=True):
     """A PersistentVolume."""
 
-    resource: ClassVar[Resource] = Resource("v1", "PersistentVolume", "persistentvolumes")
+    resource: ClassVar[Resource] = Resource("v1", "PersistentVolume", "persistentvolumes", is_namespaced=False)
     spec: VolumeSpec = field(default_factory=VolumeSpec)
     status: VolumeStatus = field(default_factory=VolumeStatus)
 
@@ -106,11 +109,12 @@ class PersistentVolume(KubeObject, frozen=True):
 class StorageClass(KubeObject, frozen=True):
     """A StorageClass."""
 
-    resource: ClassVar[Resource] = Resource(_API, "StorageClass", "storageclasses")
+    resource: ClassVar[Resource] = Resource(_API, "StorageClass", "storageclasses", is_namespaced=False)
     provisioner: str = ""
     parameters: dict[str, str] = {}
     reclaim_policy: str = ""
     volume_binding_mode: str = ""
+    allowed_topologies: tuple[Present, ...] = ()
 
     @property
     def waits_for_consumer(self) -> bool:
@@ -121,14 +125,16 @@ class StorageClass(KubeObject, frozen=True):
 class VolumeAttributesClass(KubeObject, frozen=True):
     """A set of parameters that can be changed on an existing volume."""
 
-    resource: ClassVar[Resource] = Resource(_API, "VolumeAttributesClass", "volumeattributesclasses")
+    resource: ClassVar[Resource] = Resource(
+        _API, "VolumeAttributesClass", "volumeattributesclasses", is_namespaced=False
+    )
     driver_name: str = ""
 
 
 class CSIDriver(KubeObject, frozen=True):
     """The registration of a CSI driver."""
 
-    resource: ClassVar[Resource] = Resource(_API, "CSIDriver", "csidrivers")
+    resource: ClassVar[Resource] = Resource(_API, "CSIDriver", "csidrivers", is_namespaced=False)
 
 
 class AttachmentSource(Record, frozen=True):
@@ -162,6 +168,6 @@ class AttachmentStatus(Record, frozen=True):
 class VolumeAttachment(KubeObject, frozen=True):
     """The request to attach a volume to a node."""
 
-    resource: ClassVar[Resource] = Resource(_API, "VolumeAttachment", "volumeattachments")
+    resource: ClassVar[Resource] = Resource(_API, "VolumeAttachment", "volumeattachments", is_namespaced=False)
     spec: AttachmentSpec = field(default_factory=AttachmentSpec)
     status: AttachmentStatus = field(default_factory=AttachmentStatus)

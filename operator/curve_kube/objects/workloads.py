@@ -50,6 +50,12 @@ class Deployment(Workload, frozen=True):
     resource: ClassVar[Resource] = Resource("apps/v1", "Deployment", "deployments")
 
 
+class DaemonSet(KubeObject, frozen=True):
+    """A DaemonSet."""
+
+    resource: ClassVar[Resource] = Resource("apps/v1", "DaemonSet", "daemonsets")
+
+
 class JobStatus(Record, frozen=True):
     """The status of a Job, with the number of its pods in each state."""
 

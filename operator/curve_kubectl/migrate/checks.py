@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import json
 
-from curve_kube.objects.decoding import from_manifest
-from curve_kube.objects.pods import Pod
-from curve_kubectl.migrate.manifests import capacity_of, requested_size
+from curve_kube.objects.meta import ObjectReference
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kube.replication import SiteStatus
+from curve_kubectl.migrate.manifests import capacity_of
 from curve_kubectl.migrate.state import (
     SOURCE_CLAIM,
-    Manifest,
     Observed,
     Request,
+    claim_ref_of,
     class_of,
     is_being_reclaimed,
-    is_deleting,
     is_reserved_for,
     lacks_node,
-    name_of,
 )
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
@@ -29,41 +28,37 @@ def find_users(request: Request, observed: Observed) -> list[str]:
 
     Completed pods are included, because they also prevent the deletion of the PVC.
     """
-    return [
-        name_of(pod)
-        for pod in observed.pods
-        if pod["spec"].get("nodeName") and request.name in from_manifest(Pod, pod).claim_names
-    ]
+    return [pod.name for pod in observed.pods if pod.spec.node_name and request.name in pod.claim_names]
 
 
-def find_source(request: Request, observed: Observed) -> tuple[Manifest, Manifest]:
+def find_source(request: Request, observed: Observed) -> tuple[PersistentVolumeClaim, PersistentVolume]:
     """Return the PVC and its PersistentVolume. Raises NotFound or FailedPrecondition."""
     claim = observed.claim
     source = observed.volume_of(observed.claim)
     if claim is None:
         raise NotFound("cannot migrate a PVC that does not exist", todo="Check its name, and --namespace")
-    volume = observed.volumes.get(claim["spec"].get("volumeName", ""))
-    holder = volume["spec"].get("claimRef", {}) if volume else {}
-    if volume and holder.get("namespace") == request.curve_namespace and SOURCE_CLAIM.fullmatch(holder["name"]):
-        patch = {"spec": {"claimRef": {key: claim["metadata"][key] for key in ("namespace", "name", "uid")}}}
+    volume = observed.volumes.get(claim.spec.volume_name)
+    holder = claim_ref_of(volume) if volume else ObjectReference()
+    if volume and holder.namespace == request.curve_namespace and SOURCE_CLAIM.fullmatch(holder.name):
+        patch = {"spec": {"claimRef": {"namespace": claim.namespace, "name": claim.name, "uid": claim.uid}}}
         raise FailedPrecondition(
-            f"cannot continue the migration, because something has removed its record from pv/{name_of(volume)}",
+            f"cannot continue the migration, because something has removed its record from pv/{volume.name}",
             todo="Suspend the tool that manages the PersistentVolume. Then give the volume back to the PVC, and start "
-            f"again: kubectl patch pv {name_of(volume)} --patch '{json.dumps(patch)}'",
+            f"again: kubectl patch pv {volume.name} --patch '{json.dumps(patch)}'",
         )
     if source is None:
         raise FailedPrecondition(
             "cannot migrate a PVC that is not bound to a volume", todo="See why with kubectl describe pvc"
         )
-    if is_deleting(claim) or is_deleting(source):
+    if claim.is_deleting or source.is_deleting:
         raise FailedPrecondition(
             "cannot migrate a PVC while it or its PersistentVolume is being deleted",
-            todo=f"To keep the data, set the reclaim policy of pv/{name_of(source)} to Retain",
+            todo=f"To keep the data, set the reclaim policy of pv/{source.name} to Retain",
         )
     return claim, source
 
 
-def check_start(request: Request, observed: Observed, claim: Manifest, source: Manifest) -> None:
+def check_start(request: Request, observed: Observed, claim: PersistentVolumeClaim, source: PersistentVolume) -> None:
     """Raise a CurveError if the migration would fail later, or would not be safe."""
     _check_replication(request, observed)
     if request.back_to:
@@ -74,7 +69,7 @@ def check_start(request: Request, observed: Observed, claim: Manifest, source: M
         _check_size(request, claim, source)
         if lacks_node(source) and not request.node:
             raise InvalidArgument(
-                f"cannot copy pv/{name_of(source)}: it is a hostPath volume that does not say which node has its data",
+                f"cannot copy pv/{source.name}: it is a hostPath volume that does not say which node has its data",
                 todo="Name the node with --node",
             )
     _check_quotas(request, observed, claim)
@@ -89,19 +84,18 @@ def check_start(request: Request, observed: Observed, claim: Manifest, source: M
 
 def _check_replication(request: Request, observed: Observed) -> None:
     for replication in observed.replications:
-        if replication["spec"]["claims"]["namespace"] == request.namespace and any(
-            each["name"] == request.name and each.get("state") != "Unsupported"
-            for each in replication.get("status", {}).get("claims", ())
-        ):
+        members = SiteStatus.model_validate(replication.status).claims
+        is_member = any(each.name == request.name and each.state != "Unsupported" for each in members)
+        if is_member and replication.settings.claims.namespace == request.namespace:
             raise FailedPrecondition(
-                f"cannot migrate the PVC, because the CurveReplication {name_of(replication)} replicates its volume",
+                f"cannot migrate the PVC, because the CurveReplication {replication.name} replicates its volume",
                 todo="Take the PVC out of the replication, and add it again afterwards. See docs/how-to/migrate.md",
             )
 
 
 def _check_old_volume(request: Request, observed: Observed) -> None:
     usable = [
-        name_of(each)
+        each.name
         for each in observed.labelled
         if is_reserved_for(each, request.namespace, request.name) and not is_being_reclaimed(each)
     ]
@@ -114,8 +108,8 @@ def _check_old_volume(request: Request, observed: Observed) -> None:
         )
 
 
-def _check_class(request: Request, observed: Observed, claim: Manifest) -> None:
-    usable = sorted(name for name, each in observed.classes.items() if each["provisioner"] in observed.drivers)
+def _check_class(request: Request, observed: Observed, claim: PersistentVolumeClaim) -> None:
+    usable = sorted(name for name, each in observed.classes.items() if each.provisioner in observed.drivers)
     todo = f"Choose one of {names.abbreviate(usable)}" if usable else "Check that Curve's CSI drivers are running"
     if request.to_class not in observed.classes:
         raise NotFound(f"cannot migrate to the StorageClass {request.to_class}, which does not exist", todo=todo)
@@ -124,14 +118,14 @@ def _check_class(request: Request, observed: Observed, claim: Manifest) -> None:
         raise InvalidArgument(
             f"cannot migrate to the StorageClass {request.to_class}, which is not one of Curve's", todo=todo
         )
-    is_shared = observed.drivers[observed.classes[request.to_class]["provisioner"]]
-    is_device = claim["spec"]["volumeMode"] == "Block"
+    is_shared = observed.drivers[observed.classes[request.to_class].provisioner]
+    is_device = claim.spec.volume_mode == "Block"
     if is_shared and is_device:
         raise InvalidArgument(
             f"cannot migrate a raw block device to the StorageClass {request.to_class}, which provides shared files",
             todo="Choose a class of block volumes, such as curve-block",
         )
-    if not is_shared and not is_device and {"ReadWriteMany", "ReadOnlyMany"} & set(claim["spec"]["accessModes"]):
+    if not is_shared and not is_device and {"ReadWriteMany", "ReadOnlyMany"} & set(claim.spec.access_modes):
         raise InvalidArgument(
             f"cannot migrate a PVC for several nodes to the StorageClass {request.to_class}, whose file systems only "
             "one node can mount",
@@ -144,7 +138,7 @@ def _check_unclaimed_volumes(request: Request, observed: Observed) -> None:
     unclaimed = [
         name
         for name, each in sorted(observed.volumes.items())
-        if class_of(each) == request.to_class and not each["spec"].get("claimRef")
+        if class_of(each) == request.to_class and each.spec.claim_ref is None
     ]
     if unclaimed:
         raise FailedPrecondition(
@@ -154,25 +148,24 @@ def _check_unclaimed_volumes(request: Request, observed: Observed) -> None:
         )
 
 
-def _check_size(request: Request, claim: Manifest, source: Manifest) -> None:
+def _check_size(request: Request, claim: PersistentVolumeClaim, source: PersistentVolume) -> None:
     # A PVC that a controller creates with the original request must fit the new volume.
-    minimum = capacity_of(source) if claim["spec"]["volumeMode"] == "Block" else requested_size(claim)
+    minimum = capacity_of(source) if claim.spec.volume_mode == "Block" else claim.spec.resources.requests.storage
     if request.size and parse_bytes(request.size) < parse_bytes(minimum):
         raise InvalidArgument(f"cannot shrink the PVC to {request.size}", todo=f"Use a --size of at least {minimum}")
 
 
-def _check_quotas(request: Request, observed: Observed, claim: Manifest) -> None:
+def _check_quotas(request: Request, observed: Observed, claim: PersistentVolumeClaim) -> None:
     """Check that the new PVC fits into the namespace's quotas once the original one is deleted."""
     new_class = request.to_class or class_of(observed.volumes[request.back_to])
-    before = _charges(class_of(claim), requested_size(claim))
-    after = _charges(new_class, request.size or requested_size(claim))
+    before = _charges(class_of(claim), claim.spec.resources.requests.storage)
+    after = _charges(new_class, request.size or claim.spec.resources.requests.storage)
     for quota in observed.quotas:
-        status = quota.get("status", {})
-        for key in sorted(after.keys() & status.get("hard", {}).keys()):
-            needed = parse_bytes(status.get("used", {}).get(key)) - before.get(key, 0) + after[key]
-            if needed > parse_bytes(status["hard"][key]) and "scopeSelector" not in quota["spec"]:
+        for key in sorted(after.keys() & quota.status.hard.keys()):
+            needed = parse_bytes(quota.status.used.get(key)) - before.get(key, 0) + after[key]
+            if needed > parse_bytes(quota.status.hard[key]) and quota.spec.scope_selector is None:
                 raise ResourceExhausted(
-                    f"cannot migrate the PVC, because it would exceed {key} of the ResourceQuota {name_of(quota)}",
+                    f"cannot migrate the PVC, because it would exceed {key} of the ResourceQuota {quota.name}",
                     todo="Raise that limit",
                 )
 

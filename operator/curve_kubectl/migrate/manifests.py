@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from curve_kubectl.migrate.state import Manifest, Migration, Request, class_of, lacks_node, name_of
+from curve_kube.objects.meta import Manifest
+from curve_kube.objects.storage import PersistentVolume
+from curve_kubectl.migrate.state import Migration, Request, class_of, lacks_node
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
@@ -37,12 +39,8 @@ def summarize_claim(claim: Manifest) -> dict[str, Any]:
     }
 
 
-def requested_size(claim: Manifest) -> str:
-    return str(claim["spec"]["resources"]["requests"]["storage"])
-
-
-def capacity_of(volume: Manifest) -> str:
-    return str(volume["spec"]["capacity"]["storage"])
+def capacity_of(volume: PersistentVolume) -> str:
+    return volume.spec.capacity.storage
 
 
 def _build_claim(metadata: Manifest, migration: Migration, size: str, **spec: Any) -> dict[str, Any]:
@@ -50,9 +48,10 @@ def _build_claim(metadata: Manifest, migration: Migration, size: str, **spec: An
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
 
 
-def _binding_fields(volume: Manifest) -> dict[str, str]:
-    attributes = {ATTRIBUTES_CLASS: volume["spec"][ATTRIBUTES_CLASS]} if ATTRIBUTES_CLASS in volume["spec"] else {}
-    return {"volumeName": name_of(volume), "storageClassName": class_of(volume), **attributes}
+def _binding_fields(volume: PersistentVolume) -> dict[str, str]:
+    attributes_class = volume.spec.volume_attributes_class_name
+    attributes = {ATTRIBUTES_CLASS: attributes_class} if attributes_class else {}
+    return {"volumeName": volume.name, "storageClassName": class_of(volume), **attributes}
 
 
 def _temporary_metadata(request: Request, name: str) -> dict[str, Any]:
@@ -62,7 +61,7 @@ def _temporary_metadata(request: Request, name: str) -> dict[str, Any]:
 
 
 def build_final_claim(
-    migration: Migration, destination: Manifest, deleted_owners: Collection[str] = ()
+    migration: Migration, destination: PersistentVolume, deleted_owners: Collection[str] = ()
 ) -> dict[str, Any]:
     """Return the manifest of the PVC that replaces the migrated one and binds to the volume `destination`.
 
@@ -71,17 +70,18 @@ def build_final_claim(
     metadata = dict(migration.claim["metadata"])
     if deleted_owners:
         metadata["ownerReferences"] = [each for each in migration.owners if each["uid"] not in deleted_owners]
-    size = min(migration.size or requested_size(migration.claim), capacity_of(destination), key=parse_bytes)
+    requested = migration.size or migration.claim["spec"]["resources"]["requests"]["storage"]
+    size = min(requested, capacity_of(destination), key=parse_bytes)
     return _build_claim(metadata, migration, size, **_binding_fields(destination))
 
 
-def build_source_claim(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
+def build_source_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
     """Return the temporary PVC through which the pod reads the source."""
     metadata = _temporary_metadata(request, migration.source_claim)
     return _build_claim(metadata, migration, capacity_of(source), **_binding_fields(source))
 
 
-def build_target_claim(request: Request, migration: Migration, source: Manifest) -> dict[str, Any]:
+def build_target_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:
     """Return the temporary PVC for which the new volume is provisioned."""
     spec: dict[str, Any] = {"storageClassName": migration.to_class}
     if migration.attributes_class:
@@ -89,11 +89,13 @@ def build_target_claim(request: Request, migration: Migration, source: Manifest)
     if migration.claim["spec"]["accessModes"] == ["ReadOnlyMany"]:
         spec["accessModes"] = ["ReadWriteMany"]
     metadata = _temporary_metadata(request, migration.target_claim)
-    metadata["annotations"][MIGRATION_SOURCE_KEY] = name_of(source)
+    metadata["annotations"][MIGRATION_SOURCE_KEY] = source.name
     return _build_claim(metadata, migration, migration.size or capacity_of(source), **spec)
 
 
-def build_copy_pod(request: Request, migration: Migration, source: Manifest, target_name: str) -> dict[str, Any]:
+def build_copy_pod(
+    request: Request, migration: Migration, source: PersistentVolume, target_name: str
+) -> dict[str, Any]:
     """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
     pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))

@@ -9,11 +9,17 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from curve_kube.objects.catalog import find_kind
+from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.decoding import from_json, from_manifest
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.plan import Step, choose_step, explain_cancelling
-from curve_kubectl.migrate.state import Manifest, Observed, Request, find_migration, is_deleting, name_of, phase_of
-from curve_operator import names
+from curve_kubectl.migrate.state import Observed, Request, find_migration, phase_of
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
 
@@ -27,11 +33,11 @@ class Migrator:
     """Moves one PVC to another volume. All progress is stored in Kubernetes, so a later command can resume it."""
 
     def __init__(self, kubectl: Kubectl, request: Request, drivers: Mapping[str, bool]) -> None:
-        self._curve = Kubectl(kubectl.options, request.curve_namespace)
-        self._user = Kubectl(kubectl.options, request.namespace)
+        self._curve = kubectl.in_namespace(request.curve_namespace)
+        self._user = kubectl.in_namespace(request.namespace)
         self._request = request
         self._drivers = drivers
-        self._selector = f"--selector={MIGRATION_KEY}={request.key}"
+        self._selector = f"{MIGRATION_KEY}={request.key}"
         self._is_new_command = True
         self._last_report = ""
 
@@ -85,75 +91,80 @@ class Migrator:
 
         They are read again if the PersistentVolumes that record the migration have changed in the meantime.
         """
-        labelled = self._user.get("pv", self._selector)
+        labelled = self._user.list(PersistentVolume, labels=self._selector)
         while True:
             observed = self._read_objects(labelled)
-            labelled = self._user.get("pv", self._selector)
+            labelled = self._user.list(PersistentVolume, labels=self._selector)
             if labelled == observed.labelled:
                 return observed
 
-    def _read_objects(self, labelled: Sequence[Manifest]) -> Observed:
-        volumes: dict[str, Manifest] = {name_of(each): each for each in labelled}
+    def _read_objects(self, labelled: Sequence[PersistentVolume]) -> Observed:
+        volumes = {each.name: each for each in labelled}
 
         def add_volume(name: str) -> None:
-            if name and name not in volumes and (volume := self._user.find("pv", name)):
+            if name and name not in volumes and (volume := self._user.get(PersistentVolume, name)):
                 volumes[name] = volume
 
         # A volume that may be reserved is read before its PVC, so that a binding in between makes the update fail.
         if found := find_migration(labelled):
             add_volume(found[1].destination)
-        claim = self._user.find("pvc", self._request.name)
-        temporary = {name_of(each): each for each in self._curve.get("pods,pvc", self._selector)}
-        for each in filter(None, (claim, *temporary.values())):
-            add_volume(each["spec"].get("volumeName", ""))
-        observed = Observed(claim, labelled, volumes, self._user.get("pods"), temporary)
+        manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
+        claim = None if manifest is None else from_manifest(PersistentVolumeClaim, manifest)
+        temporary_pods = {each.name: each for each in self._curve.list(Pod, labels=self._selector)}
+        temporary_claims = {each.name: each for each in self._curve.list(PersistentVolumeClaim, labels=self._selector)}
+        for each in filter(None, (claim, *temporary_claims.values())):
+            add_volume(each.spec.volume_name)
+        observed = Observed(manifest, labelled, volumes, self._user.list(Pod), temporary_claims, temporary_pods)
         if found:
             migration = found[1]
             if claim is None:
                 deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
-            pod = temporary.get(migration.pod) or temporary.get(migration.binding_pod)
+            pod = temporary_pods.get(migration.pod) or temporary_pods.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
-        unclaimed = {name_of(each): each for each in self._user.get("pv") if not each["spec"].get("claimRef")}
+        unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
-        replications = []
-        with suppress(NotFound):
-            replications = self._user.get(f"curvereplications.{names.GROUP}", "--all-namespaces")
-        classes = {name_of(each): each for each in self._user.get("storageclasses")}
-        quotas = self._user.get("resourcequotas")
+        replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
+        classes = {each.name: each for each in self._user.list(StorageClass)}
+        quotas = self._user.list(ResourceQuota)
         return replace(observed, classes=classes, quotas=quotas, replications=replications, drivers=self._drivers)
 
     def _is_owner_deleted(self, reference: Manifest) -> bool:
         group = reference["apiVersion"].rpartition("/")[0]
+        # An owner can be of any kind, and only kubectl can find the path of an unknown one.
+        kind = f"{reference['kind']}.{group}".rstrip(".")
         try:
-            owner = self._user.find(f"{reference['kind']}.{group}".rstrip("."), reference["name"])
+            text = self._user.run("get", kind, reference["name"], "--ignore-not-found", "--output=json")
         except NotFound:  # The owner's CustomResourceDefinition has been deleted.
             return True
         # Keep an owner that cannot be read, for example because the suspended operator serves its conversion webhook.
         except CurveError:
             return False
-        return owner is None or owner["metadata"]["uid"] != reference["uid"] or is_deleting(owner)
+        if not text.strip():
+            return True
+        owner = from_json(KubeObject, text.encode())
+        return owner.uid != reference["uid"] or owner.is_deleting
 
-    def _add_report(self, observed: Observed, pod: Manifest) -> Observed:
+    def _add_report(self, observed: Observed, pod: Pod) -> Observed:
         if phase_of(pod) == "Pending":
-            pending = {each["metadata"]["uid"] for each in observed.temporary.values() if phase_of(each) == "Pending"}
-            events = self._curve.get("events", "--field-selector=type=Warning")
+            pending = {each.uid for each in observed.temporary.values() if phase_of(each) == "Pending"}
+            events = self._curve.list_events("type=Warning")
             # The scheduler also warns while a new volume is simply being provisioned.
-            events = [each for each in events if "unbound immediate PersistentVolumeClaims" not in each["message"]]
-            latest = {each["involvedObject"].get("uid"): each["message"] for each in events}
+            events = [each for each in events if "unbound immediate PersistentVolumeClaims" not in each.message]
+            latest = {each.involved_object.uid: each.message for each in events}
             # A PVC's warning usually explains that of the pod.
-            order = sorted(pending & latest.keys(), key=lambda uid: uid == pod["metadata"]["uid"])
+            order = sorted(pending & latest.keys(), key=lambda uid: uid == pod.uid)
             return replace(observed, pod_warning=printable(latest[order[0]]) if order else "")
         try:
-            line = self._curve.run("logs", name_of(pod), "--container=copy", "--tail=1")
+            line = self._curve.run("logs", pod.name, "--container=copy", "--tail=1")
         except CurveError as error:
-            return replace(observed, pod_warning=f"(cannot read the log of the pod {name_of(pod)}: {error.what})")
+            return replace(observed, pod_warning=f"(cannot read the log of the pod {pod.name}: {error.what})")
         return replace(observed, pod_report=printable(line.strip()))
 
     def _check_admission(self, step: Step) -> None:
         """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step."""
         for item in step.planned:
-            is_final = name_of(item) == self._request.name
+            is_final = item["metadata"]["name"] == self._request.name
             try:
                 self._client_for(item).run("create", "--dry-run=server", "--filename=-", stdin=json.dumps(item))
             except CurveError as error:
@@ -184,12 +195,21 @@ class Migrator:
         with suppress(Aborted, NotFound):
             if step.action == "patch":
                 patch = json.dumps(step.patch)
-                client.run("patch", "pv", name_of(item), "--type=merge", "--patch-file=/dev/stdin", stdin=patch)
+                client.run(
+                    "patch", "pv", item["metadata"]["name"], "--type=merge", "--patch-file=/dev/stdin", stdin=patch
+                )
             else:
-                # Only a raw request can make the deletion depend on the object's version.
-                path = f"/api/v1/namespaces/{client.namespace}/{item['kind'].lower()}s/{name_of(item)}"
-                options = {"preconditions": {key: item["metadata"][key] for key in ("uid", "resourceVersion")}}
-                client.run("delete", f"--raw={path}", "--filename=-", stdin=json.dumps(options))
+                # `kubectl delete` cannot make the deletion depend on the object's version.
+                metadata = item["metadata"]
+                client.call(
+                    lambda kube: kube.delete(
+                        find_kind("v1", item["kind"]),
+                        metadata["name"],
+                        metadata["namespace"],
+                        uid=metadata["uid"],
+                        version=metadata["resourceVersion"],
+                    )
+                )
 
     def _pause_after(self, error: CurveError, succeeded: float) -> None:
         """Wait before a failed request is repeated, or raise its error if there has been no success for long."""

@@ -14,21 +14,20 @@ from typing import Any, Literal
 
 from msgspec.structs import replace
 
+from curve_kube.objects.meta import KubeObject, Manifest, ObjectMeta
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageAmount, VolumeSpec
 from curve_kubectl.migrate import checks, manifests
 from curve_kubectl.migrate.state import (
-    Manifest,
     Migration,
     Observed,
     Request,
-    annotations_of,
+    claim_ref_of,
     class_of,
     find_migration,
     has_existed_before_claim,
     is_being_reclaimed,
-    is_deleting,
     is_provisioned,
     is_reserved_for,
-    name_of,
     phase_of,
     policy_of,
 )
@@ -44,7 +43,7 @@ class Step:
     """The next step of a PVC's migration, and the message that describes it to the user.
 
     Attributes:
-        subject: The object to create, patch or delete.
+        subject: The manifest to create, or the kind, name and version of the object to patch or delete.
         patch: A JSON merge patch.
         planned: The objects that later steps will create. The API server must accept them in a dry run first.
         warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
@@ -72,16 +71,16 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
     if found is None:
         return _delete_leftover(observed, None) or _start(request, observed, is_new_command=is_new_command)
     source, migration = found
-    if step := _delete_leftover(observed, migration, name_of(source)):
+    if step := _delete_leftover(observed, migration, source.name):
         return step
     destination = observed.volumes.get(migration.destination)
-    is_cancelled = migration.destination == name_of(source)
+    is_cancelled = migration.destination == source.name
     has_destination = destination is not None and (is_cancelled or _is_usable(request, migration, destination))
     # Until the PVC has the destination, someone can give it the source again, which makes the copy out of date.
-    has_switched = destination and observed.claim and observed.claim["spec"].get("volumeName") == migration.destination
+    has_switched = destination and observed.claim and observed.claim.spec.volume_name == migration.destination
     is_held = is_reserved_for(source, request.curve_namespace, migration.source_claim)
     is_stale = not is_held and not is_cancelled and not has_switched
-    if request.back_to == name_of(source) and (is_stale or not has_destination):
+    if request.back_to == source.name and (is_stale or not has_destination):
         return _cancel(request, observed, source, migration, destination if has_destination else None)
     if migration.destination and not has_destination:
         raise FailedPrecondition(
@@ -90,7 +89,7 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         )
     if is_stale:
         raise FailedPrecondition(
-            f"cannot trust the copy: something else has changed the claimRef of pv/{name_of(source)}, so a pod may "
+            f"cannot trust the copy: something else has changed the claimRef of pv/{source.name}, so a pod may "
             "have written to it",
             todo=f"Suspend the tool that manages the PersistentVolume. {explain_cancelling(request, source)}",
         )
@@ -100,37 +99,41 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
     return _copy(request, observed, source, migration, retry=is_new_command)
 
 
-def _is_usable(request: Request, migration: Migration, destination: Manifest) -> bool:
+def _is_usable(request: Request, migration: Migration, destination: PersistentVolume) -> bool:
     owners = ((request.namespace, request.name), (request.curve_namespace, migration.target_claim))
     return not is_being_reclaimed(destination) and any(is_reserved_for(destination, *each) for each in owners)
 
 
-def _find_original(observed: Observed, migration: Migration) -> Manifest | None:
+def _find_original(observed: Observed, migration: Migration) -> PersistentVolumeClaim | None:
     """Return the PVC with which the migration began, unless it has been deleted."""
-    return observed.claim if observed.claim and observed.claim["metadata"]["uid"] == migration.claim["uid"] else None
+    return observed.claim if observed.claim and observed.claim.uid == migration.claim["uid"] else None
 
 
 def _cancel(
-    request: Request, observed: Observed, source: Manifest, migration: Migration, destination: Manifest | None
+    request: Request,
+    observed: Observed,
+    source: PersistentVolume,
+    migration: Migration,
+    destination: PersistentVolume | None,
 ) -> Step:
     """Return the next step in cancelling a migration, which retains both volumes and gives the PVC its old one."""
     if policy_of(source) != "Retain":
-        return _patch(source, f"retaining pv/{name_of(source)}", persistentVolumeReclaimPolicy="Retain")
-    if destination and destination["spec"]["claimRef"].get("uid") != destination["metadata"]["uid"]:
+        return _patch(source, f"retaining pv/{source.name}", persistentVolumeReclaimPolicy="Retain")
+    if destination and claim_ref_of(destination).uid != destination.uid:
         return _release(request, destination)
     # Whatever has deleted the PVC may delete the new one too.
     original = _find_original(observed, migration)
-    policy = migration.source_policy if original and not is_deleting(original) else "Retain"
-    cancelled = replace(migration, destination=name_of(source), destination_policy=policy, size="")
+    policy = migration.source_policy if original and not original.is_deleting else "Retain"
+    cancelled = replace(migration, destination=source.name, destination_policy=policy, size="")
     return _record(source, cancelled, "cancelling the migration")
 
 
-def explain_cancelling(request: Request, source: Manifest) -> str:
-    return f"To cancel the migration, run: {request.format_command(f'--back-to {name_of(source)}')}"
+def explain_cancelling(request: Request, source: PersistentVolume) -> str:
+    return f"To cancel the migration, run: {request.format_command(f'--back-to {source.name}')}"
 
 
-def _check_same_request(request: Request, source: Manifest, migration: Migration) -> None:
-    back_to = name_of(source) if migration.destination == name_of(source) else migration.back_to
+def _check_same_request(request: Request, source: PersistentVolume, migration: Migration) -> None:
+    back_to = source.name if migration.destination == source.name else migration.back_to
     options = f"--back-to {back_to}" if back_to else f"--to-class {migration.to_class}"
     is_same = request.back_to == back_to if back_to else request.to_class == migration.to_class
     if not is_same or request.size not in ("", migration.size) or request.node not in ("", migration.node):
@@ -141,12 +144,23 @@ def _check_same_request(request: Request, source: Manifest, migration: Migration
         )
 
 
-def _patch(volume: Manifest, message: str, metadata: Manifest | None = None, **spec: Any) -> Step:
-    version = {"resourceVersion": volume["metadata"]["resourceVersion"]}
-    return Step("patch", message, volume, {"metadata": {**version, **(metadata or {})}, "spec": spec})
+def _identify(item: KubeObject) -> Manifest:
+    """Return the subject of a step that changes an existing object."""
+    version = item.metadata.resource_version
+    metadata = {"namespace": item.namespace, "name": item.name, "uid": item.uid, "resourceVersion": version}
+    return {"kind": item.resource.kind, "metadata": metadata}
 
 
-def _record(source: Manifest, migration: Migration, message: str) -> Step:
+def _delete(item: KubeObject, message: str) -> Step:
+    return Step("delete", message, _identify(item))
+
+
+def _patch(volume: PersistentVolume, message: str, metadata: Manifest | None = None, **spec: Any) -> Step:
+    version = {"resourceVersion": volume.metadata.resource_version}
+    return Step("patch", message, _identify(volume), {"metadata": {**version, **(metadata or {})}, "spec": spec})
+
+
+def _record(source: PersistentVolume, migration: Migration, message: str) -> Step:
     return _patch(source, message, {"annotations": {MIGRATION_KEY: migration.encode()}})
 
 
@@ -155,14 +169,14 @@ def _reference(namespace: str, name: str, uid: str | None = None) -> dict[str, s
     return {"namespace": namespace, "name": name, "uid": uid, "resourceVersion": None}
 
 
-def _release(request: Request, volume: Manifest) -> Step:
+def _release(request: Request, volume: PersistentVolume) -> Step:
     """Return the step that retains a PersistentVolume and prevents any new PVC from binding to its stale data."""
     return _patch(
         volume,
-        f"retaining pv/{name_of(volume)}",
+        f"retaining pv/{volume.name}",
         {"labels": {MIGRATION_KEY: request.key}},
         # No PVC has the volume's UID.
-        claimRef=_reference(request.namespace, request.name, volume["metadata"]["uid"]),
+        claimRef=_reference(request.namespace, request.name, volume.uid),
         persistentVolumeReclaimPolicy="Retain",
     )
 
@@ -178,19 +192,19 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
     leftovers = [item for name, item in sorted(observed.temporary.items()) if name not in needed]
     # All policies come first, because the deletion of a pod can complete that of a PVC.
     for item in leftovers:
-        if volume := observed.volume_of(item):
-            is_destination = migration and name_of(volume) == migration.destination
+        if isinstance(item, PersistentVolumeClaim) and (volume := observed.volume_of(item)):
+            is_destination = migration and volume.name == migration.destination
             is_unused = not is_destination and _is_redundant_copy(observed, item, volume)
             policy, action = ("Delete", "discarding the unused copy") if is_unused else ("Retain", "retaining")
             if policy_of(volume) != policy:
-                return _patch(volume, f"{action} pv/{name_of(volume)}", persistentVolumeReclaimPolicy=policy)
-    remaining = [each for each in leftovers if not is_deleting(each)]
-    return Step("delete", "deleting the temporary pod and PVCs", remaining[0]) if remaining else None
+                return _patch(volume, f"{action} pv/{volume.name}", persistentVolumeReclaimPolicy=policy)
+    remaining = [each for each in leftovers if not each.is_deleting]
+    return _delete(remaining[0], "deleting the temporary pod and PVCs") if remaining else None
 
 
-def _is_redundant_copy(observed: Observed, claim: Manifest, volume: Manifest) -> bool:
+def _is_redundant_copy(observed: Observed, claim: PersistentVolumeClaim, volume: PersistentVolume) -> bool:
     """Return whether the volume of a temporary PVC was provisioned for a copy whose source still exists."""
-    source = observed.volumes.get(annotations_of(claim).get(MIGRATION_SOURCE_KEY, ""))
+    source = observed.volumes.get(claim.metadata.annotations.get(MIGRATION_SOURCE_KEY, ""))
     has_source = source is not None and not is_being_reclaimed(source)
     return has_source and is_provisioned(volume) and not has_existed_before_claim(volume)
 
@@ -199,11 +213,11 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     claim, source = checks.find_source(request, observed)
     # A destination is still reserved if its record was lost.
     for old in observed.labelled:
-        if is_reserved_for(old, request.namespace, request.name) and not old["spec"]["claimRef"].get("uid"):
+        if is_reserved_for(old, request.namespace, request.name) and not claim_ref_of(old).uid:
             return _release(request, old)
-    if request.back_to in ("", name_of(source)):
+    if request.back_to in ("", source.name):
         _check_old_volumes(request, observed)
-    if request.back_to == name_of(source) or (
+    if request.back_to == source.name or (
         request.to_class
         and request.to_class == class_of(source)
         and (request.to_class == class_of(claim) or not is_new_command)
@@ -212,30 +226,30 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     if not is_new_command:
         raise FailedPrecondition("another command has cancelled the migration", todo="Repeat it if it is still wanted")
     checks.check_start(request, observed, claim, source)
-    attempt = f"{source['metadata']['uid']}/{source['metadata']['resourceVersion']}"
-    provisioner = observed.classes[request.to_class]["provisioner"] if request.to_class else ""
-    is_same_driver = source["spec"].get("csi", {}).get("driver") == provisioner
+    attempt = f"{source.uid}/{source.metadata.resource_version}"
+    provisioner = observed.classes[request.to_class].provisioner if request.to_class else ""
+    is_same_driver = bool(provisioner) and source.driver == provisioner
     migration = Migration(
         prefix=f"migrate-{hashlib.sha256(attempt.encode()).hexdigest()[:12]}",
-        claim=manifests.summarize_claim(claim),
+        claim=_summarize_claim(observed),
         source_policy=policy_of(source),
         to_class=request.to_class,
         back_to=request.back_to,
         size=request.size,
         node=request.node,
-        attributes_class=claim["spec"].get(manifests.ATTRIBUTES_CLASS, "") if is_same_driver else "",
+        attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
     if request.back_to:
         planned = [manifests.build_final_claim(migration, observed.volumes[request.back_to])]
     else:
-        capacity = {"storage": request.size or manifests.capacity_of(source)}
-        spec = {"storageClassName": request.to_class, "capacity": capacity}
-        planned = [manifests.build_final_claim(migration, {"metadata": {"name": migration.prefix}, "spec": spec})]
+        capacity = StorageAmount(request.size or manifests.capacity_of(source))
+        spec = VolumeSpec(storage_class_name=request.to_class, capacity=capacity)
+        planned = [manifests.build_final_claim(migration, PersistentVolume(ObjectMeta(migration.prefix), spec=spec))]
         planned += _build_claims(request, source, migration)
         planned.append(manifests.build_copy_pod(request, migration, source, migration.prefix))
     step = _patch(
         source,
-        f"retaining pv/{name_of(source)}. From now on, no pod can start with the PVC until the migration has ended",
+        f"retaining pv/{source.name}. From now on, no pod can start with the PVC until the migration has ended",
         {"labels": {MIGRATION_KEY: request.key}, "annotations": {MIGRATION_KEY: migration.encode()}},
         claimRef=_reference(request.curve_namespace, migration.source_claim),
         persistentVolumeReclaimPolicy="Retain",
@@ -243,75 +257,78 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     return Step(step.action, step.message, step.subject, step.patch, planned)
 
 
+def _summarize_claim(observed: Observed) -> Manifest:
+    assert observed.claim_manifest is not None
+    return manifests.summarize_claim(observed.claim_manifest)
+
+
 def _check_old_volumes(request: Request, observed: Observed) -> None:
     for old in observed.labelled:
-        if MIGRATION_DIVERGED_KEY in annotations_of(old):
+        if MIGRATION_DIVERGED_KEY in old.metadata.annotations:
             raise FailedPrecondition(
-                f"the PVC has the copy, but its old volume pv/{name_of(old)} may have newer data: something else "
+                f"the PVC has the copy, but its old volume pv/{old.name} may have newer data: something else "
                 "changed that volume's claimRef during the migration, so a pod may have written to it",
-                todo=f"To use the old volume, run: {request.format_command(f'--back-to {name_of(old)}')}. To keep "
-                f"the copy, run: kubectl annotate pv {name_of(old)} {MIGRATION_DIVERGED_KEY}-",
+                todo=f"To use the old volume, run: {request.format_command(f'--back-to {old.name}')}. To keep "
+                f"the copy, run: kubectl annotate pv {old.name} {MIGRATION_DIVERGED_KEY}-",
             )
 
 
-def _build_claims(request: Request, source: Manifest, migration: Migration) -> list[dict[str, Any]]:
+def _build_claims(request: Request, source: PersistentVolume, migration: Migration) -> list[dict[str, Any]]:
     return [
         manifests.build_source_claim(request, migration, source),
         manifests.build_target_claim(request, migration, source),
     ]
 
 
-def _copy(request: Request, observed: Observed, source: Manifest, migration: Migration, *, retry: bool) -> Step:
+def _copy(request: Request, observed: Observed, source: PersistentVolume, migration: Migration, *, retry: bool) -> Step:
     """Return the next step towards a verified copy, and finally the one that makes the copy the destination."""
     # A pod may have started between the checks and the first update of the source.
     if users := checks.find_users(request, observed):
         return _wait_for_deletion(users)
     if migration.back_to:
         return _decide(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
-    source_claim = observed.temporary.get(migration.source_claim)
+    source_claim = observed.temporary_claims.get(migration.source_claim)
     if step := _reserve(request, source, request.curve_namespace, migration.source_claim, source_claim):
         return step
-    pod = observed.temporary.get(migration.pod)
+    pod = observed.temporary_pods.get(migration.pod)
     for item in _build_claims(request, source, migration):
-        if name_of(item) not in observed.temporary:
+        if item["metadata"]["name"] not in observed.temporary_claims:
             # The result of a pod says nothing about a volume that is created after it.
             if pod:
-                return Step("delete", "repeating the copy, because a temporary PVC has been deleted", pod)
+                return _delete(pod, "repeating the copy, because a temporary PVC has been deleted")
             return Step("create", f"creating the temporary PVCs in {request.curve_namespace}", item)
     # The copy erases what its target holds, so its pod is created only when that is known to be a new volume.
-    target = observed.volume_of(observed.temporary[migration.target_claim])
-    binding_pod = observed.temporary.get(migration.binding_pod)
+    target = observed.volume_of(observed.temporary_claims[migration.target_claim])
+    binding_pod = observed.temporary_pods.get(migration.binding_pod)
     if target is None:
         if binding_pod is None:
             return Step("create", "waiting for the new volume.", manifests.build_binding_pod(request, migration))
         return Step("wait", "waiting for the new volume.", warning=observed.pod_warning)
     if has_existed_before_claim(target):
         raise FailedPrecondition(
-            f"cannot copy to pv/{name_of(target)}: Kubernetes has chosen this existing volume instead of a new one",
+            f"cannot copy to pv/{target.name}: Kubernetes has chosen this existing volume instead of a new one",
             todo="Cancel the migration, which retains that volume with its data, and start it again. "
             f"{explain_cancelling(request, source)}",
         )
-    if ending := [
-        f"{request.curve_namespace}/{name_of(each)}" for each in (binding_pod, pod) if each and is_deleting(each)
-    ]:
+    if ending := [f"{request.curve_namespace}/{each.name}" for each in (binding_pod, pod) if each and each.is_deleting]:
         return _wait_for_deletion(ending)
     if binding_pod:
-        return Step("delete", f"the new volume is pv/{name_of(target)}", binding_pod)
+        return _delete(binding_pod, f"the new volume is pv/{target.name}")
     if pod is None:
-        manifest = manifests.build_copy_pod(request, migration, source, name_of(target))
+        manifest = manifests.build_copy_pod(request, migration, source, target.name)
         return Step("create", "creating the pod that copies", manifest)
-    if annotations_of(pod).get(MIGRATION_TARGET_KEY) != name_of(target):
-        return Step("delete", "repeating the copy, because the new volume has been replaced", pod)
+    if pod.metadata.annotations.get(MIGRATION_TARGET_KEY) != target.name:
+        return _delete(pod, "repeating the copy, because the new volume has been replaced")
     if phase_of(pod) == "Failed":
         if retry:
-            return Step("delete", "repeating the copy, which has failed", pod)
+            return _delete(pod, "repeating the copy, which has failed")
         raise FailedPrecondition(
-            f"the copy has failed: {pod['status'].get('message') or observed.pod_report or observed.pod_warning}",
+            f"the copy has failed: {pod.status.message or observed.pod_report or observed.pod_warning}",
             todo=f"The old volume is unchanged. Repeat the command to try again. {explain_cancelling(request, source)}",
         )
     if phase_of(pod) == "Succeeded":
         policy = "Retain" if migration.source_policy == "Retain" else policy_of(target)
-        return _decide(observed, source, migration, name_of(target), policy, observed.pod_report or "copied")
+        return _decide(observed, source, migration, target.name, policy, observed.pod_report or "copied")
     if phase_of(pod) == "Pending":
         return Step("wait", f"waiting for the pod {migration.pod} to start.", warning=observed.pod_warning)
     return Step("wait", observed.pod_report or "copying", warning=observed.pod_warning)
@@ -322,27 +339,32 @@ def _wait_for_deletion(pods: Sequence[str]) -> Step:
 
 
 def _decide(
-    observed: Observed, source: Manifest, migration: Migration, destination: str, policy: str, message: str
+    observed: Observed, source: PersistentVolume, migration: Migration, destination: str, policy: str, message: str
 ) -> Step:
     # The labels and owners of the PVC may have changed during a long copy.
-    if original := _find_original(observed, migration):
-        migration = replace(migration, claim=manifests.summarize_claim(original))
+    if _find_original(observed, migration):
+        migration = replace(migration, claim=_summarize_claim(observed))
     return _record(source, replace(migration, destination=destination, destination_policy=policy), message)
 
 
 def _reserve(
-    request: Request, volume: Manifest, namespace: str, name: str, claim: Manifest | None, **spec: Any
+    request: Request,
+    volume: PersistentVolume,
+    namespace: str,
+    name: str,
+    claim: PersistentVolumeClaim | None,
+    **spec: Any,
 ) -> Step | None:
     """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
-    is_candidate = claim is not None and claim["spec"].get("volumeName", name_of(volume)) == name_of(volume)
-    uid = claim["metadata"]["uid"] if claim and is_candidate else None
+    is_candidate = claim is not None and claim.spec.volume_name in ("", volume.name)
+    uid = claim.uid if claim and is_candidate else None
     # Kubernetes fills in the UID of a pending PVC by itself, but not that of a PVC that has lost its volume.
     needed = uid if claim and phase_of(claim) != "Pending" else None
-    if is_reserved_for(volume, namespace, name) and volume["spec"]["claimRef"].get("uid") in (uid, needed):
+    if is_reserved_for(volume, namespace, name) and (claim_ref_of(volume).uid or None) in (uid, needed):
         return None
     return _patch(
         volume,
-        f"reserving pv/{name_of(volume)} for the PVC",
+        f"reserving pv/{volume.name} for the PVC",
         # The label lets a later command find the reservation even if the record has been lost.
         {"labels": {MIGRATION_KEY: request.key}},
         claimRef=_reference(namespace, name, needed),
@@ -352,11 +374,11 @@ def _reserve(
 
 
 def _switch(
-    request: Request, observed: Observed, source: Manifest, migration: Migration, destination: Manifest
+    request: Request, observed: Observed, source: PersistentVolume, migration: Migration, destination: PersistentVolume
 ) -> Step:
     """Return the next step towards a PVC that is bound to the destination, and finally the one that ends the record."""
     claim = observed.claim
-    is_cancelled = name_of(destination) == name_of(source)
+    is_cancelled = destination.name == source.name
     # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
     # the temporary PVC of the copy until no pod uses it, and no pod can start without that PVC.
     if not is_cancelled and migration.target_claim in observed.temporary:
@@ -369,37 +391,37 @@ def _switch(
     if claim is None:
         final = manifests.build_final_claim(migration, destination, observed.deleted_owners)
         return Step("create", "creating the PVC again", final)
-    if is_deleting(claim):
+    if claim.is_deleting:
         if users := checks.find_users(request, observed):
             return _wait_for_deletion(users)
-        finalizers = ", ".join(claim["metadata"].get("finalizers", ()))
+        finalizers = ", ".join(claim.metadata.finalizers)
         return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
-    if (bound := claim["spec"].get("volumeName", name_of(destination))) != name_of(destination):
-        if claim["metadata"]["uid"] != migration.claim["uid"]:
+    if (bound := claim.spec.volume_name or destination.name) != destination.name:
+        if claim.uid != migration.claim["uid"]:
             raise AlreadyExists(
                 f"cannot give the PVC its data: it was created again by someone else, for pv/{bound}",
                 todo="Suspend the tool that has created it, save anything that was written to it, delete it, and "
-                f"repeat the command. The data is retained in pv/{name_of(destination)}",
+                f"repeat the command. The data is retained in pv/{destination.name}",
             )
         # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
         if phase_of(destination) != "Available":
-            return Step("wait", f"waiting for pv/{name_of(destination)} to become available")
+            return Step("wait", f"waiting for pv/{destination.name} to become available")
         # Once the PVC is unbound, a cancellation must change its version, so a deletion that arrives late fails.
         if phase_of(claim) == "Bound":
-            return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{name_of(source)}")
-        return Step("delete", "deleting the PVC, whose volume is retained", claim)
+            return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
+        return _delete(claim, "deleting the PVC, whose volume is retained")
     if observed.volume_of(claim) is None:
         return Step("wait", "waiting for Kubernetes to bind the PVC")
     return _finish(request, source, migration, destination)
 
 
-def _finish(request: Request, source: Manifest, migration: Migration, destination: Manifest) -> Step:
+def _finish(request: Request, source: PersistentVolume, migration: Migration, destination: PersistentVolume) -> Step:
     unmarked = {"labels": {MIGRATION_KEY: None}, "annotations": {MIGRATION_KEY: None, MIGRATION_DIVERGED_KEY: None}}
     policy = {_POLICY: migration.destination_policy}
-    message = f"the PVC is bound to pv/{name_of(destination)}"
-    if name_of(destination) == name_of(source):
+    message = f"the PVC is bound to pv/{destination.name}"
+    if destination.name == source.name:
         return _patch(source, message, unmarked, **policy)
-    is_labelled = MIGRATION_KEY in destination["metadata"].get("labels", {})
+    is_labelled = MIGRATION_KEY in destination.metadata.labels
     if is_labelled or policy_of(destination) != migration.destination_policy:
         return _patch(destination, message, unmarked, **policy)
     # With the UID of the deleted PVC, the source is Released. Nothing can bind to it, and it shows whose it was.
@@ -410,9 +432,9 @@ def _finish(request: Request, source: Manifest, migration: Migration, destinatio
     return _patch(source, message, metadata, claimRef=reference, persistentVolumeReclaimPolicy="Retain")
 
 
-def _summarize(request: Request, observed: Observed, claim: Manifest, volume: Manifest) -> str:
+def _summarize(request: Request, observed: Observed, claim: PersistentVolumeClaim, volume: PersistentVolume) -> str:
     """Return the result, with the commands that go back to each old volume or delete it."""
-    lines = [f"The PVC {request.namespace}/{request.name} uses pv/{name_of(volume)} of the class {class_of(volume)!r}."]
+    lines = [f"The PVC {request.namespace}/{request.name} uses pv/{volume.name} of the class {class_of(volume)!r}."]
     if class_of(claim) != class_of(volume):
         lines.append(
             f"Something else has created the PVC again, with the class {class_of(claim)!r}. It has the right data. To "
@@ -420,16 +442,16 @@ def _summarize(request: Request, observed: Observed, claim: Manifest, volume: Ma
         )
     for old in observed.labelled:
         # Someone may have bound an old volume to another PVC by hand.
-        if name_of(old) == name_of(volume) or not is_reserved_for(old, request.namespace, request.name):
+        if old.name == volume.name or not is_reserved_for(old, request.namespace, request.name):
             continue
         deletion = (
-            f"""kubectl patch pv {name_of(old)} --patch '{{"spec":{{"{_POLICY}":"Delete"}}}}'"""
+            f"""kubectl patch pv {old.name} --patch '{{"spec":{{"{_POLICY}":"Delete"}}}}'"""
             if is_provisioned(old)
-            else f"kubectl delete pv {name_of(old)}, and then erase its data on the storage system"
+            else f"kubectl delete pv {old.name}, and then erase its data on the storage system"
         )
         lines += [
-            f"Its old volume pv/{name_of(old)} is retained.",
-            f"  To go back to it, without the later writes: {request.format_command(f'--back-to {name_of(old)}')}",
+            f"Its old volume pv/{old.name} is retained.",
+            f"  To go back to it, without the later writes: {request.format_command(f'--back-to {old.name}')}",
             f"  To delete it: {deletion}",
         ]
     return "\n".join(lines)

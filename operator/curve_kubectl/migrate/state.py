@@ -6,13 +6,19 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import msgspec
 
+from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, Manifest, ObjectReference
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_operator.names import MIGRATION_KEY
 
-Manifest = Mapping[str, Any]
 SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
 """Matches the `source_claim` of any migration."""
 
@@ -96,13 +102,13 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self).decode()
 
 
-def find_migration(volumes: Sequence[Manifest]) -> tuple[Manifest, Migration] | None:
+def find_migration(volumes: Sequence[PersistentVolume]) -> tuple[PersistentVolume, Migration] | None:
     """Find a PVC's unfinished migration, which is recorded in an annotation of the source PersistentVolume.
 
     Return that PersistentVolume and the record, or None if none of `volumes` has one.
     """
     for volume in volumes:
-        if text := annotations_of(volume).get(MIGRATION_KEY):
+        if text := volume.metadata.annotations.get(MIGRATION_KEY):
             return volume, msgspec.json.decode(text, type=Migration)
     return None
 
@@ -114,82 +120,86 @@ class Observed:
     The fields from `classes` on are read only while no migration is recorded.
 
     Attributes:
+        claim_manifest: The PVC with all its fields, from which its replacement is built.
         labelled: The PVC's old PersistentVolumes, and the source and reserved destination of its unfinished migration.
         volumes: By name, those and the PersistentVolumes that the record and the PVCs refer to. While no migration
             is recorded, also those without a `claimRef`.
         pods: The pods of the PVC's namespace.
-        temporary: The temporary pods and PVCs, by name.
+        temporary_claims: The PVCs that migrations of this PVC have created in Curve's namespace, by name.
+        temporary_pods: Their pods, by name.
         pod_report: The last line in the log of the pod that copies.
         pod_warning: Why that pod is pending, or why its log cannot be read.
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
     """
 
-    claim: Manifest | None
-    labelled: Sequence[Manifest] = ()
-    volumes: Mapping[str, Manifest] = field(default_factory=dict)
-    pods: Sequence[Manifest] = ()
-    temporary: Mapping[str, Manifest] = field(default_factory=dict)
+    claim_manifest: Manifest | None
+    labelled: Sequence[PersistentVolume] = ()
+    volumes: Mapping[str, PersistentVolume] = field(default_factory=dict)
+    pods: Sequence[Pod] = ()
+    temporary_claims: Mapping[str, PersistentVolumeClaim] = field(default_factory=dict)
+    temporary_pods: Mapping[str, Pod] = field(default_factory=dict)
     pod_report: str = ""
     pod_warning: str = ""
     deleted_owners: Collection[str] = ()
-    classes: Mapping[str, Manifest] = field(default_factory=dict)
-    quotas: Sequence[Manifest] = ()
-    replications: Sequence[Manifest] = ()
+    classes: Mapping[str, StorageClass] = field(default_factory=dict)
+    quotas: Sequence[ResourceQuota] = ()
+    replications: Sequence[CurveReplication] = ()
     drivers: Mapping[str, bool] = field(default_factory=dict)
 
-    def volume_of(self, claim: Manifest | None) -> Manifest | None:
+    @cached_property
+    def claim(self) -> PersistentVolumeClaim | None:
+        return None if self.claim_manifest is None else from_manifest(PersistentVolumeClaim, self.claim_manifest)
+
+    @property
+    def temporary(self) -> dict[str, PersistentVolumeClaim | Pod]:
+        return {**self.temporary_claims, **self.temporary_pods}
+
+    def volume_of(self, claim: PersistentVolumeClaim | None) -> PersistentVolume | None:
         """Return the PersistentVolume of a PVC, if each of the two is bound to the other."""
         if claim is None or phase_of(claim) != "Bound":
             return None
-        volume = self.volumes.get(claim["spec"]["volumeName"])
-        return volume if volume and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"] else None
+        volume = self.volumes.get(claim.spec.volume_name)
+        return volume if volume and claim_ref_of(volume).uid == claim.uid else None
 
 
-def name_of(item: Manifest) -> str:
-    return str(item["metadata"]["name"])
+def phase_of(item: Pod | PersistentVolumeClaim | PersistentVolume) -> str:
+    return item.status.phase or "Pending"
 
 
-def annotations_of(item: Manifest) -> Mapping[str, str]:
-    return dict(item["metadata"].get("annotations", {}))
+def class_of(item: PersistentVolumeClaim | PersistentVolume) -> str:
+    return item.spec.storage_class_name or ""
 
 
-def phase_of(item: Manifest) -> str:
-    return str(item.get("status", {}).get("phase", "Pending"))
+def policy_of(volume: PersistentVolume) -> str:
+    return volume.spec.persistent_volume_reclaim_policy
 
 
-def class_of(item: Manifest) -> str:
-    return str(item["spec"].get("storageClassName", ""))
+def claim_ref_of(volume: PersistentVolume) -> ObjectReference:
+    """Return the PVC to which a PersistentVolume is bound or reserved. All fields are empty if there is none."""
+    return volume.spec.claim_ref or ObjectReference()
 
 
-def policy_of(volume: Manifest) -> str:
-    return str(volume["spec"]["persistentVolumeReclaimPolicy"])
-
-
-def is_deleting(item: Manifest) -> bool:
-    return "deletionTimestamp" in item["metadata"]
-
-
-def is_provisioned(volume: Manifest) -> bool:
+def is_provisioned(volume: PersistentVolume) -> bool:
     """Return whether a provisioner has created a PersistentVolume, and so can delete its data."""
-    return "pv.kubernetes.io/provisioned-by" in annotations_of(volume)
+    return PROVISIONED_BY in volume.metadata.annotations
 
 
-def has_existed_before_claim(volume: Manifest) -> bool:
+def has_existed_before_claim(volume: PersistentVolume) -> bool:
     """Return whether Kubernetes has chosen an existing PersistentVolume for its PVC, instead of provisioning one."""
-    return "pv.kubernetes.io/bound-by-controller" in annotations_of(volume)
+    return BOUND_BY_CONTROLLER in volume.metadata.annotations
 
 
-def lacks_node(volume: Manifest) -> bool:
+def lacks_node(volume: PersistentVolume) -> bool:
     """Return whether a PersistentVolume is a hostPath volume without node affinity, so that its node is unknown."""
-    return "hostPath" in volume["spec"] and "nodeAffinity" not in volume["spec"]
+    return volume.spec.host_path is not None and volume.spec.node_affinity is None
 
 
-def is_being_reclaimed(volume: Manifest) -> bool:
+def is_being_reclaimed(volume: PersistentVolume) -> bool:
     """Return whether a PersistentVolume or its data may be deleted at any moment."""
-    return is_deleting(volume) or (phase_of(volume) in ("Released", "Failed") and policy_of(volume) != "Retain")
+    return volume.is_deleting or (phase_of(volume) in ("Released", "Failed") and policy_of(volume) != "Retain")
 
 
-def is_reserved_for(volume: Manifest, namespace: str, name: str) -> bool:
-    reference = volume["spec"].get("claimRef", {})
-    return (reference.get("namespace"), reference.get("name")) == (namespace, name)
+def is_reserved_for(volume: PersistentVolume, namespace: str, name: str) -> bool:
+    reference = claim_ref_of(volume)
+    return reference.namespace == namespace and reference.name == name

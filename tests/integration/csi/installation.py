@@ -20,6 +20,8 @@ from unittest.mock import patch
 
 import yaml
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.workloads import Deployment
 from curve_kubectl import restore
 from curve_kubectl.client import Kubectl
 from curve_storage.block.client.volume import BlockVolume
@@ -192,7 +194,7 @@ class LocalInstallation:
             command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
             return json.loads(subprocess.check_output([*command, f"--config={self.layout.client_file}"]))
 
-        pod = self.get("deployment", "curve-csi-controller", "-n", NAMESPACE)["spec"]["template"]
+        pod = from_manifest(Deployment, self.get("deployment", "curve-csi-controller", "-n", NAMESPACE)).spec.template
         kubectl = Kubectl([f"--kubeconfig={self.plane.kubeconfig}"], NAMESPACE)
         with patch.dict(os.environ, PATH=f"{program('kubectl').parent}:{os.environ['PATH']}"):
             done = restore.run(kubectl, curve, restore.find_drivers([pod]), request, seconds, dry_run=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from curve_csi.spec import topology
+from curve_kube.objects.meta import SELECTED_NODE
 from curve_kubectl import restore
 from curve_storage.model.pool_names import local_pool_name, short_node_name
 from testkit.installation.install import NAMESPACE
@@ -45,12 +46,12 @@ def test_claim_is_pinned_to_a_node_with_space_and_restored_only_for_a_pod(
         site.until("capacity is published", lambda: has_space(site) == {short_node_name(NODE): True, "diskless": False})
 
         site.plane.apply(claim("data", storage_class="curve-local"))
-        site.kubectl("annotate", "pvc/data", f"{restore.SELECTED_NODE}=diskless")
+        site.kubectl("annotate", "pvc/data", f"{SELECTED_NODE}=diskless")
         site.until(
             "the PVC is handed back to the scheduler",
-            lambda: restore.SELECTED_NODE not in site.get("pvc/data")["metadata"]["annotations"],
+            lambda: SELECTED_NODE not in site.get("pvc/data")["metadata"]["annotations"],
         )
-        site.kubectl("annotate", "pvc/data", f"{restore.SELECTED_NODE}={NODE}")
+        site.kubectl("annotate", "pvc/data", f"{SELECTED_NODE}={NODE}")
         (term,) = site.get("pv", site.volume_of("data"))["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
         assert term["matchExpressions"] == [{"key": KEY, "operator": "In", "values": [short_node_name(NODE)]}]
 
@@ -59,5 +60,5 @@ def test_claim_is_pinned_to_a_node_with_space_and_restored_only_for_a_pod(
         site.content_of("backup")
         site.kubectl("delete", "pvc/data")
         assert site.restore(restore.Request("default")) == {"data": "needs a pod"}
-        site.kubectl("annotate", "pvc/data", f"{restore.SELECTED_NODE}={NODE}")
+        site.kubectl("annotate", "pvc/data", f"{SELECTED_NODE}={NODE}")
         assert site.read("data") == "first"

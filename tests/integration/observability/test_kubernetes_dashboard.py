@@ -20,7 +20,6 @@ import pytest
 import yaml
 from aiohttp.test_utils import TestClient, TestServer
 
-from curve_kubectl.client import Kubectl
 from curve_kubectl.dashboard import create_token, read_own_token
 from curve_operator.api import crd, kinds
 from curve_operator.dashboard.access import ClusterReference
@@ -34,6 +33,7 @@ from curve_storage.errors import FailedPrecondition, PermissionDenied
 from tests.integration.observability.site import Site
 from tests.support.chart_objects import only, rendered
 from tests.support.control_plane import ControlPlane, program
+from tests.support.json_kubectl import JsonKubectl
 from tests.support.operator_pods import cluster_objects, pod_of
 
 pytestmark = [
@@ -114,7 +114,7 @@ class Kubernetes:
     """A control plane, and kubectl with an administrator's certificate."""
 
     plane: ControlPlane
-    kubectl: Kubectl
+    kubectl: JsonKubectl
 
     def write_kubeconfig(self, token: str) -> Path:
         config = yaml.safe_load(self.plane.kubeconfig.read_text())
@@ -155,7 +155,7 @@ def kubernetes(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         patch.setenv("PATH", str(program("kubectl").parent), prepend=":")
         patch.setenv("CURVE_CLIENT_CONFIG", str(site.playground.directory / "client.yaml"))
         patch.setattr(collect, "TIMEOUT_SECONDS", 60)
-        made = Kubernetes(plane, Kubectl([f"--kubeconfig={plane.kubeconfig}"], HOME))
+        made = Kubernetes(plane, JsonKubectl([f"--kubeconfig={plane.kubeconfig}"], HOME))
         plane.apply(
             *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in (HOME, *TENANTS)),
             *map(crd.render, kinds.ALL),
@@ -250,7 +250,7 @@ async def test_access_needs_a_valid_token_and_ends_with_the_permission(
         with pytest.raises(FailedPrecondition, match="--service-account"):
             read_own_token(kubectl)
         kubeconfig = kubernetes.write_kubeconfig(kubectl.run("create", "token", "reader", "-n", "rival").strip())
-        user = Kubectl([f"--kubeconfig={kubeconfig}"], HOME)
+        user = JsonKubectl([f"--kubeconfig={kubeconfig}"], HOME)
         headers = {"Authorization": f"Bearer {read_own_token(user)}"}
 
         async def wait_for_status(status: int) -> None:
@@ -272,7 +272,7 @@ def test_read_only_pod_is_restricted_and_can_neither_write_nor_read_secrets(kube
     kubectl = kubernetes.kubectl
     kubernetes.plane.apply(*chart(actions=False))
     kubectl.run("label", "namespace", HOME, "pod-security.kubernetes.io/enforce=restricted")
-    objects = cluster_objects(kubectl.get("curvecluster")[0]["spec"], HOME, rounds=1)
+    objects = cluster_objects(kubectl.objects("curvecluster")[0]["spec"], HOME, rounds=1)
     service, workload = ({**each, "status": {}} for each in objects if each["metadata"]["name"] == "curve-dashboard")
     for each in (service, workload, pod_of(workload)):
         stored = json.loads(kubectl.run("create", "--dry-run=server", "-f", "-", "-o", "json", stdin=json.dumps(each)))
@@ -308,12 +308,12 @@ async def test_actions_need_the_users_permission_and_are_recorded(kubernetes: Ku
         ):
             assert [await act(account, kind, target, **fields) for account in (refused, allowed)] == [403, 303], kind
 
-    claim, snapshot = kubectl.get("pvc/shop-data", "volumesnapshot/by-hand", "-n", "shop")
+    claim, snapshot = kubectl.objects("pvc/shop-data", "volumesnapshot/by-hand", "-n", "shop")
     assert claim["spec"]["resources"]["requests"] == {"storage": "2Gi"}
     assert snapshot["spec"]["source"] == {"persistentVolumeClaimName": "shop-data"}
     assert "7654" in str(await asyncio.to_thread(site.data, "volume", "show", "/shop-volume"))
     assert len(set(manifests.iterdir()) - earlier) == 2, "the backup has one part and its manifest"
-    events = kubectl.get("events", "--all-namespaces", "--field-selector=reason=DashboardAction")
+    events = kubectl.objects("events", "--all-namespaces", "--field-selector=reason=DashboardAction")
     recorded = [(each["involvedObject"]["name"], each["message"].split()[0].rpartition(":")[2]) for each in events]
     assert sorted(recorded) == [("curve", "root"), ("shop-data", "owner"), *[("shop-data", "root")] * 2]
 
@@ -346,13 +346,13 @@ async def test_tenant_backs_up_and_restores_only_within_their_rights(kubernetes:
         for headers, target, status in ((reader, OWN, 403), (restorer, FOREIGN, 404), (restorer, OWN, 303)):
             assert await submit(client, headers, "back-up", target, name="manual") == status, target
 
-    (copy,) = kubectl.get("pvc", "--all-namespaces", "--field-selector=metadata.name=copy")
+    (copy,) = kubectl.objects("pvc", "--all-namespaces", "--field-selector=metadata.name=copy")
     assert copy["metadata"]["namespace"] == "shop" and copy["spec"]["dataSource"]["name"] == "shop-snapshot"
     assert (copy["spec"]["storageClassName"], copy["spec"]["resources"]) == (
         "curve-block",
         {"requests": {"storage": "3Gi"}},
     )
-    (backup,) = kubectl.get("volumesnapshots", "--all-namespaces", "--field-selector=metadata.name=manual")
+    (backup,) = kubectl.objects("volumesnapshots", "--all-namespaces", "--field-selector=metadata.name=manual")
     source = {"persistentVolumeClaimName": "shop-data"}
     assert backup["spec"] == {"volumeSnapshotClassName": "curve-backup", "source": source}
     kubectl.run("delete", "volumesnapshot/manual", "pvc/copy", "-n", "shop", "--wait=false")
@@ -384,7 +384,9 @@ async def test_protection_cannot_be_forged_and_is_unknown_without_its_facts(kube
         assert await list_rows(kubernetes.headers("shop/reader")) == {OWN: rows[OWN]}
 
         role = f"clusterrole/{HOME}.curve-dashboard"
-        rules = [each for each in kubectl.get(role)[0]["rules"] if "curvesnapshotschedules" not in each["resources"]]
+        rules = [
+            each for each in kubectl.objects(role)[0]["rules"] if "curvesnapshotschedules" not in each["resources"]
+        ]
         kubectl.run("patch", role, "--field-manager=kubectl", f"--patch={json.dumps({'rules': rules})}")
         async with asyncio.timeout(120):
             while {row["verdict"] for row in (await list_rows(viewer)).values()} != {"unknown"}:

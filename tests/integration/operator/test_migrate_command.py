@@ -16,10 +16,9 @@ from typing import Any
 
 import pytest
 
-from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.plan import Step
-from curve_kubectl.migrate.state import Request, name_of, phase_of, policy_of
+from curve_kubectl.migrate.state import Request
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import AlreadyExists
 from testkit.installation.kubectl_plugin import Plugin
@@ -27,6 +26,8 @@ from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.fs.cluster import until as wait_until
 from tests.integration.operator.test_kubectl_plugin import DRIVER, STORAGE, SYSTEM, driver_pod, item, set_status
 from tests.support.control_plane import ControlPlane, program
+from tests.support.json_kubectl import JsonKubectl
+from tests.unit.operator.test_migration_plan import name_of, phase_of, policy_of
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
 NUMBERS = count()
@@ -59,8 +60,8 @@ class Tenant:
         self.plane = plane
         self.name = f"tenant-{next(NUMBERS)}"
         self.old = f"old-{self.name}"
-        self.kubectl = Kubectl([f"--kubeconfig={plane.kubeconfig}"], self.name)
-        self.system = Kubectl(self.kubectl.options, SYSTEM)
+        self.kubectl = JsonKubectl([f"--kubeconfig={plane.kubeconfig}"], self.name)
+        self.system = JsonKubectl(self.kubectl.options, SYSTEM)
         self.plugin = Plugin(program("kubectl"), plane.kubeconfig, f"--namespace={self.name}")
         # Without a kubelet, only a pod that has no node can be deleted while it is pending.
         pod_spec = {"containers": driver_pod("any")["spec"]["containers"]}
@@ -90,7 +91,7 @@ class Tenant:
             self.kubectl.run("create", "--filename=-", stdin=json.dumps(volume))
 
     def temporary(self) -> list[Any]:
-        return self.system.get("pvc,pods", f"--selector={MIGRATION_KEY}={self.move.key}")
+        return self.system.objects("pvc,pods", f"--selector={MIGRATION_KEY}={self.move.key}")
 
     def serve(self) -> None:
         """Provision the new volume, and let the pod succeed once its PVCs are bound."""
@@ -203,7 +204,7 @@ def test_cancelled_migration_leaves_the_same_claim_and_defeats_a_late_decision(t
     tenant.take_steps(tenant.back)
     Migrator(tenant.kubectl, tenant.move, {}).take(decision)
     assert tenant.claim()["metadata"]["uid"] == uid
-    assert not tenant.kubectl.get("pv", f"--selector={MIGRATION_KEY}={tenant.move.key}")
+    assert not tenant.kubectl.objects("pv", f"--selector={MIGRATION_KEY}={tenant.move.key}")
     tenant.assert_uses("other", "Delete")
 
 
@@ -213,7 +214,7 @@ def test_new_claim_keeps_only_the_owners_that_still_exist(tenant: Tenant) -> Non
     tenant.plane.apply(revision, replaced)
     owners = [
         {key: each[key] for key in ("apiVersion", "kind")} | {key: each["metadata"][key] for key in ("name", "uid")}
-        for each in tenant.kubectl.get("controllerrevision/kept", "configmap/replaced")
+        for each in tenant.kubectl.objects("controllerrevision/kept", "configmap/replaced")
     ]
     unknown = {"apiVersion": "example.com/v1", "kind": "Removed", "name": "any", "uid": "1"}
     patch = {"metadata": {"ownerReferences": [*owners, unknown]}}
@@ -242,7 +243,7 @@ def test_existing_volume_that_kubernetes_chooses_as_the_target_is_retained(tenan
     assert not any(name_of(each).endswith("-copy") for each in tenant.temporary())
     tenant.take_steps(tenant.back)
     tenant.assert_uses("other", "Delete")
-    assert policy_of(tenant.kubectl.get("pv", "rescued")[0]) == "Retain"
+    assert policy_of(tenant.kubectl.objects("pv", "rescued")[0]) == "Retain"
 
 
 def test_command_that_makes_no_progress_says_how_to_cancel(tenant: Tenant) -> None:

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from curve_kube.objects.meta import SELECTED_NODE
 from curve_kubectl import restore
-from curve_kubectl.client import Kubectl
 from testkit.installation.workload import claim
 from tests.support.chart_objects import rendered
 from tests.support.control_plane import ControlPlane, program
+from tests.support.json_kubectl import JsonKubectl
 from tests.unit.operator.test_restore_claims import backup
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -23,7 +24,7 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
     monkeypatch.setenv("PATH", str(program("kubectl").parent), prepend=":")
     rows = [backup("shop/db", 1), backup("shop/taken", 1), backup("shop/files", 1, filesystem="shared")]
     with ControlPlane(tmp_path) as plane:
-        user = Kubectl([f"--kubeconfig={plane.kubeconfig}"], "copy")
+        user = JsonKubectl([f"--kubeconfig={plane.kubeconfig}"], "copy")
 
         def run(*names: str, dry_run: bool = False) -> dict[str, str]:
             request = restore.Request("shop", to="copy", names=names, classes={"fast": "late"})
@@ -47,8 +48,8 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
         assert run("db", dry_run=True) == {"db": "planned"} and "copy" not in user.run("get", "namespaces")
 
         assert run("db") == {"db": "pending"}
-        assert user.get("pvc", "db")[0]["metadata"]["annotations"][restore.SELECTED_NODE] == "one"
-        assert len(user.get("volumesnapshots,volumesnapshotcontents")) == 2
+        assert user.objects("pvc", "db")[0]["metadata"]["annotations"][SELECTED_NODE] == "one"
+        assert len(user.objects("volumesnapshots,volumesnapshotcontents")) == 2
 
         taken = claim("taken")
         taken["metadata"]["namespace"] = "copy"
@@ -56,4 +57,4 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
         user.run("patch", "pvc", "db", "--subresource=status", "--patch", '{"status": {"phase": "Bound"}}')
         # The class belongs to the block driver, so it cannot restore the shared PVC.
         assert run() == {"db": "restored", "files": "failed", "taken": "exists"}
-        assert not user.get("volumesnapshots,volumesnapshotcontents")
+        assert not user.objects("volumesnapshots,volumesnapshotcontents")

@@ -41,11 +41,22 @@ KUBECONFIG = {
     "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}],
     "users": [{"name": "u", "user": {"token": "own"}}],
 }
-SERVICE = {"metadata": {"labels": {"app.kubernetes.io/instance": "curve"}}}
+SERVICES = {"items": [{"metadata": {"labels": {"app.kubernetes.io/instance": "curve"}}}]}
+PROXY = f"""
+import http.server, socketserver, sys
+class Services(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.wfile.write(b'HTTP/1.0 200 OK\\r\\n\\r\\n{json.dumps(SERVICES)}')
+server = socketserver.UnixStreamServer(sys.argv[-2].removeprefix("--unix-socket="), Services)
+print("Starting to serve", flush=True)
+server.serve_forever()
+"""
+# Only the context `up` has an API server.
 KUBECTL = f"""#!/bin/sh
 case "$*" in
   *"config view"*json) echo '{json.dumps(KUBECONFIG)}' ;;
-  *"get services"*) echo '{json.dumps(SERVICE)}' ;;
+  --context=up*/version) ;;
+  --context=up*proxy*) exec {sys.executable} proxy.py "$@" ;;
   *port-forward*) echo "Forwarding from 127.0.0.1:1" ;;
   *) echo "Unable to connect to the server" >&2; exit 1 ;;
 esac
@@ -73,8 +84,9 @@ def test_server_packages_are_those_of_the_extra_and_of_the_import_contract() -> 
 @pytest.mark.medium
 def test_plugin_commands_run_until_they_find_the_cluster_unreachable(tmp_path: Path) -> None:
     (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "proxy.py").write_text(PROXY)
     (tmp_path / "kubectl").chmod(0o755)
-    arguments = {"explain": "pvc/data", "impact": "node/n0", "dashboard": "--own-token"}
+    arguments = {"explain": "pvc/data", "impact": "node/n0", "dashboard": "--own-token --context=up"}
     arguments["migrate"] = "pvc/data --to-class fast"
     names = [str(command.name) for command in plugin.app.registered_commands]
     lines = [f"kubectl-curve -n a --curve-namespace a {name} {arguments.get(name, '')}" for name in names]

@@ -10,8 +10,10 @@ import pytest
 
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl import trash
-from curve_kubectl.client import Kubectl
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
@@ -44,17 +46,19 @@ class Cluster:
     """Stands for both kubectl in the namespace `shop` and the `curve` command."""
 
     namespace = "shop"
-    find = Kubectl.find
 
     def __init__(self, volume: mds.Volume, **objects: Any) -> None:
         self.volume = volume
         self.objects = objects
         self.changes: list[Any] = []
 
-    def run(self, verb: str, kind: str, *more: str, stdin: str = "") -> str:
-        if verb == "create":
-            self.changes.append(json.loads(stdin))
-        return json.dumps(self.objects[kind]) if kind in self.objects else ""
+    def get(self, kind: Any, name: str) -> Any:
+        key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace"}[kind]
+        return from_manifest(kind, self.objects[key]) if key in self.objects else None
+
+    def run(self, verb: str, *more: str, stdin: str) -> None:
+        assert verb == "create"
+        self.changes.append(json.loads(stdin))
 
     def __call__(self, *arguments: str) -> Any:
         return [message_to_dict(self.volume)] if "list" in arguments else self.changes.append(arguments)

@@ -15,7 +15,9 @@ import pytest
 import typer
 from rich.console import Console
 
+from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
@@ -42,7 +44,10 @@ import curve_kubectl.main
 print(*sys.modules)
 """
 PORTABLE = (
+    "aio.backoff",
+    "aio.repeat",
     "cli",
+    "clock",
     "crypto.keyring",
     "diagnosis",
     "errors",
@@ -52,9 +57,11 @@ PORTABLE = (
     "startup.programs",
     "system.atomic_file",
     "system.headroom",
+    "system.imports",
     "system.kernel",
     "system.network",
     "telemetry.claims",
+    "telemetry.logs",
     "units",
 )
 
@@ -62,7 +69,7 @@ PORTABLE = (
 def test_plugin_imports_nothing_that_needs_linux() -> None:
     modules = subprocess.check_output([sys.executable, "-c", AS_ON_MACOS], text=True).split()
     ours = {name.removeprefix("curve_storage.") for name in modules if name.startswith("curve_storage.")}
-    packages = {"crypto", "proto", "rpc", "startup", "system", "telemetry"}
+    packages = {"aio", "crypto", "proto", "rpc", "startup", "system", "telemetry"}
     assert {name for name in ours if not name.startswith(PORTABLE)} <= packages
 
 
@@ -102,9 +109,9 @@ def test_common_options_hide_no_option_of_a_command() -> None:
         assert not flags(typer.main.get_command(program)) & {flag for each in options.OPTIONS for flag in each}
 
 
-def driver_pod(name: str, component: str, *, namespace: str = "a", ready: bool = True) -> dict[str, Any]:
+def driver_pod(name: str, component: str, *, namespace: str = "a", ready: bool = True) -> Pod:
     labels = {"app.kubernetes.io/name": "curve-csi", "app.kubernetes.io/component": component}
-    return {
+    manifest = {
         "metadata": {"name": name, "namespace": namespace, "labels": labels},
         "spec": {"nodeName": name, "containers": [{"ports": [{"name": "http", "containerPort": 9100}]}]},
         "status": {
@@ -114,6 +121,7 @@ def driver_pod(name: str, component: str, *, namespace: str = "a", ready: bool =
             "containerStatuses": [{"name": each, "state": {"running": {}}} for each in ("driver", "volumehost")],
         },
     }
+    return from_manifest(Pod, manifest)
 
 
 def test_commands_prefer_a_ready_controller_and_never_use_another_node() -> None:
@@ -128,9 +136,7 @@ def test_commands_prefer_a_ready_controller_and_never_use_another_node() -> None
 
 def test_pod_with_curves_labels_in_another_namespace_is_not_scraped() -> None:
     pods = [driver_pod("n0", "volumehost"), driver_pod("n1", "volumehost", namespace="tenant")]
-    assert [
-        (each.node, each.address) for each in inventory.find_targets([from_manifest(Pod, pod) for pod in pods], "a")
-    ] == [("n0", "[fd00::1]:9100")]
+    assert [(each.node, each.address) for each in inventory.find_targets(pods, "a")] == [("n0", "[fd00::1]:9100")]
 
 
 # The clock of the user's computer is wrong by an hour, which must not matter.
@@ -193,7 +199,7 @@ def test_status_estimates_the_rebuild_time_and_backup_age() -> None:
         scrape = samples.Scrape(target=samples.Target(name="a"), time=time, series=series)
         return ClusterState(time=time, scrapes=[scrape], kubernetes=kube.Kubernetes())
 
-    cluster = {"metadata": {"namespace": "a"}, "status": {"lastBackup": "1970-01-01T00:01:00Z"}}
+    cluster = CurveCluster(ObjectMeta(namespace="a"), status={"lastBackup": "1970-01-01T00:01:00Z"})
     summary = status.summarize([state(100, 50), state(102, 70)], [cluster], "a")
     assert (summary.rebuild_remaining_seconds, summary.backup_age_seconds) == (90, 42)
 

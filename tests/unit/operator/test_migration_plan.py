@@ -16,8 +16,15 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.catalog import find_kind
+from curve_kube.objects.core import ResourceQuota
+from curve_kube.objects.custom import CurveReplication
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.migrate.plan import Step, choose_step
-from curve_kubectl.migrate.state import Observed, Request, find_migration, name_of, phase_of, policy_of
+from curve_kubectl.migrate.state import Observed, Request, find_migration
 from curve_operator import inventory
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.diagnosis.assemble import assemble
@@ -29,10 +36,22 @@ from tests.support.kube_objects import decoded
 Object = dict[str, Any]
 MOVE = Request("shop", "data", "curve-system", to_class="block", pod_spec={"containers": [{"image": "curve"}]})
 BACK = replace(MOVE, to_class="", back_to="old")
-CLASSES = {name: {"provisioner": name} for name in ("block", "fs", "nfs", "other")}
+CLASSES = {name: StorageClass(provisioner=name) for name in ("block", "fs", "nfs", "other")}
 CLAIM = "PersistentVolumeClaim"
 VOLUME = "PersistentVolume"
 OWNERS = [{"kind": "StatefulSet", "name": "web", "uid": "1"}]
+
+
+def name_of(item: Any) -> str:
+    return str(item["metadata"]["name"])
+
+
+def phase_of(item: Any) -> str:
+    return str(item.get("status", {}).get("phase", "Pending"))
+
+
+def policy_of(volume: Any) -> str:
+    return str(volume["spec"]["persistentVolumeReclaimPolicy"])
 
 
 def merge(target: Object, patch: Any) -> None:
@@ -92,20 +111,32 @@ class Kubernetes:
         self.update(name, metadata={"deletionTimestamp": "now", "finalizers": ["protection"]})
 
     def observe(self, **fields: Any) -> Observed:
-        objects = deepcopy(self.objects)
-        volumes = {name: each for name, each in objects.items() if each["kind"] == VOLUME}
-        labelled = [each for each in volumes.values() if MIGRATION_KEY in each["metadata"].get("labels", {})]
-        temporary = {name: each for name, each in objects.items() if name.startswith("migrate-")}
+        objects = {name: from_manifest(find_kind("v1", each["kind"]), each) for name, each in self.objects.items()}
+        volumes = {name: each for name, each in objects.items() if isinstance(each, PersistentVolume)}
+        labelled = [each for each in volumes.values() if MIGRATION_KEY in each.metadata.labels]
+        temporary = [each for name, each in objects.items() if name.startswith("migrate-")]
+        fields["temporary_claims"] = {each.name: each for each in temporary if isinstance(each, PersistentVolumeClaim)}
+        fields["temporary_pods"] = {each.name: each for each in temporary if isinstance(each, Pod)}
         pods = [objects["app"]] if "app" in objects else []
         drivers = {"block": False, "fs": True}
         fields |= {"classes": CLASSES, "drivers": drivers, "deleted_owners": self.deleted_owners}
-        return Observed(objects.get("data"), labelled, volumes, pods, temporary, **fields)
+        return Observed(deepcopy(self.objects.get("data")), labelled, volumes, pods, **fields)
+
+    def volume_of(self, claim: Object | None) -> Any:
+        """Return the PersistentVolume of a PVC if each of the two is bound to the other, or else None."""
+        if claim is None or phase_of(claim) != "Bound":
+            return None
+        volume = self.objects.get(claim["spec"]["volumeName"])
+        return volume if volume and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"] else None
 
     def take(self, step: Step) -> None:
         if step.action == "create":
             self.create(step.subject)
         elif step.subject and (current := self.objects.get(name_of(step.subject))):
-            if step.action == "delete" and current["metadata"] == step.subject["metadata"]:
+            is_same = all(
+                current["metadata"][key] == step.subject["metadata"][key] for key in ("uid", "resourceVersion")
+            )
+            if step.action == "delete" and is_same:
                 self.delete(name_of(current))
             elif step.patch and step.patch["metadata"]["resourceVersion"] == current["metadata"]["resourceVersion"]:
                 self.update(name_of(current), **step.patch)
@@ -177,7 +208,7 @@ class Kubernetes:
         """Act as the kubelet, which checks the PVCs only when it starts a pod, and as the pod's program."""
         if phase_of(pod) == "Pending":
             claims = [self.objects.get(name) for name in self._claims_of(pod)]
-            volumes = [Observed(None, volumes=self.objects).volume_of(each) for each in claims]
+            volumes = [self.volume_of(each) for each in claims]
             if all(volumes) and not any("deletionTimestamp" in each["metadata"] for each in claims):
                 mounted = [name_of(each) for each in volumes]
                 self.update(
@@ -199,12 +230,15 @@ class Kubernetes:
         """Check that the PVC has the latest data and its metadata, and that nothing temporary is left."""
         self.settle()
         observed = self.observe()
-        volume = observed.volume_of(self.claim)
+        volume = self.volume_of(self.claim)
         assert (volume["spec"]["storageClassName"], self.stored[name_of(volume)]) == (storage_class, self.acknowledged)
         assert (self.claim["metadata"]["labels"], self.claim["metadata"]["ownerReferences"]) == ({"app": "web"}, OWNERS)
         assert not observed.temporary and not find_migration(observed.labelled)
         assert len(observed.volumes) == volumes and "old" in observed.volumes
-        assert all((phase_of(each), policy_of(each)) == ("Released", "Retain") for each in observed.labelled)
+        assert all(
+            (each.status.phase, each.spec.persistent_volume_reclaim_policy) == ("Released", "Retain")
+            for each in observed.labelled
+        )
         assert len(observed.labelled) == volumes - 1
 
 
@@ -302,7 +336,7 @@ def test_no_write_is_lost_among_concurrent_commands_pods_and_a_controller_that_c
             found = find_migration(cluster.observe().labelled)
             if found and chance.random() < 0.3:
                 with suppress(FailedPrecondition):
-                    delayed[number] = Command(cluster, replace(BACK, back_to=name_of(found[0]))).choose()
+                    delayed[number] = Command(cluster, replace(BACK, back_to=found[0].name)).choose()
             commands[number] = Command(cluster, MOVE)
         elif number in delayed:
             # The last command is slow, so that its steps are far out of date.
@@ -317,8 +351,8 @@ def test_no_write_is_lost_among_concurrent_commands_pods_and_a_controller_that_c
     cluster.objects.pop("app", None)
     cluster.settle()
     found = find_migration(cluster.observe().labelled)
-    if found and found[1].destination == name_of(found[0]):
-        assert Command(cluster, replace(BACK, back_to=name_of(found[0]))).run()
+    if found and found[1].destination == found[0].name:
+        assert Command(cluster, replace(BACK, back_to=found[0].name)).run()
     assert Command(cluster, MOVE).run()
     cluster.settle()
     cluster.assert_intact("block", volumes=len(cluster.observe().labelled) + 1)
@@ -680,7 +714,7 @@ def test_new_claim_keeps_what_is_independent_of_the_volume() -> None:
     command.run(3)
     cluster.update("data", metadata={"annotations": annotations})
     assert command.run()
-    volume = cluster.observe().volume_of(cluster.claim)
+    volume = cluster.volume_of(cluster.claim)
     assert cluster.claim["metadata"]["annotations"] == {"meta.helm.sh/release-name": "web"}
     size = {"requests": {"storage": "3Gi"}}
     expected = manifest(accessModes=["ReadOnlyMany"], storageClassName="fs", volumeName=name_of(volume), resources=size)
@@ -717,13 +751,13 @@ def test_doctor_tells_a_migration_from_a_missing_volume() -> None:
     assert diagnose(cluster) == {"volume_missing"}
 
 
-def quota(key: str, hard: str, used: str) -> Object:
-    return {"metadata": {"name": "limits"}, "spec": {}, "status": {"hard": {key: hard}, "used": {key: used}}}
+def quota(key: str, hard: str, used: str) -> ResourceQuota:
+    return from_manifest(ResourceQuota, {"status": {"hard": {key: hard}, "used": {key: used}}})
 
 
-def replication(state: str) -> Object:
+def replication(state: str) -> CurveReplication:
     status = {"claims": [{"name": "data", "state": state}]}
-    return {"metadata": {"name": "dr"}, "spec": {"claims": {"namespace": "shop"}}, "status": status}
+    return CurveReplication(ObjectMeta(name="dr"), spec={"claims": {"namespace": "shop"}}, status=status)
 
 
 @pytest.mark.parametrize(

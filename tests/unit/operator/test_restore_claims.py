@@ -11,7 +11,9 @@ import pytest
 
 from curve_csi.snapshots import claims, handles
 from curve_kube.objects.decoding import from_manifest
-from curve_kube.objects.storage import PersistentVolumeClaim
+from curve_kube.objects.meta import ObjectMeta
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
 from curve_kubectl import claim_backups, restore
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import InvalidArgument, NotFound
@@ -56,8 +58,9 @@ def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(m
     rows = [backup("a/db", 1), backup("a/db", 2)]
     request = restore.Request("a", to="copy")
     pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": pending})
-    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [{"metadata": {"name": "fast"}, "provisioner": "block"}])
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": from_manifest(PersistentVolumeClaim, pending)})
+    fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
     (found,) = restore.run(kubectl, lambda *_: rows, {"block": False}, request, 0, dry_run=True)
     assert (found.result, found.backup.id) == ("pending", "a-db1")
 
@@ -159,14 +162,16 @@ def test_invalid_backup_affects_only_itself(old: str, new: str, capsys: pytest.C
     ],
 )
 def test_drivers_are_taken_from_the_installation(arguments: list[str], drivers: dict[str, bool]) -> None:
-    assert restore.find_drivers([{"spec": {"containers": [{"args": arguments}, {}]}}]) == drivers
+    assert restore.find_drivers([from_manifest(Pod, {"spec": {"containers": [{"args": arguments}, {}]}})]) == drivers
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Bound"])
 def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch: Any, capsys: Any) -> None:
     rows = [backup(claim, second) for second in (1, 2) for claim in ("a/db", "a/log")]
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": built(rows[0])[-1] | {"status": {"phase": phase}}})
-    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [{"metadata": {"name": "fast"}, "provisioner": "block"}])
+    claim = from_manifest(PersistentVolumeClaim, built(rows[0])[-1] | {"status": {"phase": phase}})
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": claim})
+    fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
     for time, is_mixed in ((None, True), (at(1), False)):
         restore.run(kubectl, lambda *_: rows, {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
         assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
@@ -185,8 +190,8 @@ def test_encrypted_claim_is_restored_into_a_plain_class_only_on_request(
         "fs": [{"name": "open", "encrypted": False}, {"name": "secret", "encrypted": True}],
     }
     monkeypatch.setattr(restore, "_list_claims", lambda _: {})
-    fast = {"metadata": {"name": "fast"}, "provisioner": "curve", "parameters": parameters}
-    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [fast])
+    fast = StorageClass(ObjectMeta(name="fast"), provisioner="curve", parameters=parameters)
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
     for classes, result in (({}, "failed" if is_plain else "planned"), ({"fast": "fast"}, "planned")):
         request = restore.Request("a", classes=classes)
         (found,) = restore.run(kubectl, lambda kind, *_: replies[kind], {"curve": shared}, request, 0, dry_run=True)
