@@ -18,8 +18,8 @@ def decoded(manifests: Iterable[Manifest]) -> list[KubeObject]:
     return [from_manifest(KINDS_BY_NAME[each["kind"]], each) for each in manifests]
 
 
-def secret_value(secret: Manifest, key: str) -> bytes:
-    return from_manifest(Secret, secret).value(key)
+def secret_value(secret: Manifest | None, key: str) -> bytes:
+    return from_manifest(Secret, secret or {}).value(key)
 
 
 async def list_manifests(

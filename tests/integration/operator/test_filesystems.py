@@ -18,11 +18,11 @@ import pytest
 
 from curve_csi.block import parameters
 from curve_kube.client import KubeClient
-from curve_kube.objects.core import ConfigMap, Secret
+from curve_kube.objects.core import ConfigMap, Secret, Service
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem
 from curve_kube.objects.meta import KubeObject
 from curve_kube.objects.pods import Pod
-from curve_kube.objects.workloads import Deployment, StatefulSet
+from curve_kube.objects.workloads import Deployment, PodDisruptionBudget, StatefulSet
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.components import replica_server
@@ -551,8 +551,8 @@ async def test_file_system_in_s3_is_created_used_and_fully_deleted(
     await site.kube.patch(CurveFilesystem, "shared", site.namespace, confirmed)
     await site.until(names.KIND, "files", gone)
     assert await list_manifests(site.kube, CurveFilesystem, site.namespace) == []
-    for api, kind in (("v1", "Service"), ("v1", "ConfigMap"), ("apps/v1", "StatefulSet")):
-        assert await site.left(api, kind) == []
+    for kind in (Service, ConfigMap, StatefulSet):
+        assert await site.left(kind) == []
 
 
 @pytest.mark.slow
@@ -602,8 +602,8 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     (trashed,) = (await volumes.ListTrash(mds_pb2.ListTrashRequest())).entries
     assert trashed.id == volume.id
     await site.until(names.KIND, "files", gone)
-    for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
-        assert await site.left(api, kind) == []
+    for kind in (Service, Deployment, PodDisruptionBudget):
+        assert await site.left(kind) == []
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from curve_kube.client import KubeClient
 from curve_kube.credentials import from_service_account
 from curve_kube.direct import DirectConnection
 from curve_kube.objects.access import CertificateSigningRequest
+from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data
@@ -190,7 +191,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
             CertificateSigningRequest, waiting["example.com/other"], "", approval, subresource="approval"
         )
     with pytest.raises(PermissionDenied, match="403"):
-        await first.read(f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
+        await first.require(Secret, "curve-ca", NAMESPACE)
 
 
 async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certificate(

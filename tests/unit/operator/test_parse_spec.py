@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from curve_kube.objects.custom import CurveCluster, CurveFilesystem
+from curve_kube.objects.custom import LAST_APPLIED, CurveCluster, CurveFilesystem
 from curve_kube.objects.decoding import from_manifest
 from curve_operator.components.etcd import DEFAULT_IMAGE as DEFAULT_ETCD_IMAGE
-from curve_operator.controllers.cluster.parse_spec import LAST_APPLIED, parse_cluster
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import InvalidArgument
