@@ -179,10 +179,10 @@ class KubeClient:
             Expired: The version is too old.
         """
         path = _collection_path(kind, namespace)
-        query = {**_selectors(labels, ""), "watch": "true", "allowWatchBookmarks": "true"}
-        query["timeoutSeconds"] = str(seconds)
+        query = {**_selectors(labels, ""), "watch": "true", "timeoutSeconds": str(seconds)}
+        # Without a version, a request for bookmarks would need a feature that older versions of etcd lack.
         if version:
-            query["resourceVersion"] = version
+            query |= {"resourceVersion": version, "allowWatchBookmarks": "true"}
         async with self._send(Request("GET", path, query, _headers(), watch_seconds=seconds)) as response:
             await responses.check_status(response, path)
             async for line in responses.read_lines(response):

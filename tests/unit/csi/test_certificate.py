@@ -6,12 +6,15 @@ import base64
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
-from curve_csi.fs.mount_access import publications, summarize_pod, summarize_volume
+from curve_csi.fs.mount_access import MountAccessPublisher, publications, summarize_pod, summarize_volume
 from curve_csi.kube.node_certificate import NodeCertificate, find_certificate_problem, is_renewal_due
+from curve_kube.client import KubeClient
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume
@@ -21,6 +24,8 @@ from curve_storage.aio import repeat
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import PermissionDenied
+from curve_storage.proto import filesystems_pb2
+from tests.support.fake_api_server import FakeApiServer
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -74,7 +79,9 @@ class Signer:
 
     async def create(self, kind: Any, body: Any) -> Any:
         self.asked += 1
-        self._given = base64.b64encode(certify(body, "a", self.authority, self.now + self.ahead)).decode()
+        self._given = base64.b64encode(
+            certify(from_manifest(kind, body), "a", self.authority, self.now + self.ahead)
+        ).decode()
         return {"metadata": {"name": "r"}}
 
     async def require(self, kind: Any, name: str) -> Any:
@@ -175,3 +182,19 @@ def test_filesystem_is_published_for_bound_claims_of_live_pods() -> None:
     ]
     found = publications(filter(None, pods), filter(None, volumes))
     assert found == {("shared", "n0"), ("shared", "n1"), ("whole", "n1")}
+
+
+@pytest.mark.parametrize(("volumes", "is_revoked"), [([], True), ("odd", False)])
+async def test_access_is_not_revoked_while_a_pod_cannot_be_read(volumes: Any, *, is_revoked: bool) -> None:
+    api = FakeApiServer()
+    api.add(PersistentVolume)
+    api.add(Pod, {"metadata": {"name": "p", "uid": "p"}, "spec": {"nodeName": "n1", "volumes": volumes}})
+    mds = AsyncMock()
+    mds.filesystems.List.return_value = SimpleNamespace(filesystems=[SimpleNamespace(name="shared", nodes=["n1"])])
+    publisher = MountAccessPublisher(KubeClient(api), mds, "fs")
+    for cache in (publisher._pods, publisher._volumes):
+        await cache._list()
+    for _ in range(2):
+        await publisher._withdraw()
+    requests = [call.args[0] for call in mds.filesystems.Publish.await_args_list]
+    assert requests == [filesystems_pb2.PublishRequest(name="shared", remove=["n1"])] * is_revoked
