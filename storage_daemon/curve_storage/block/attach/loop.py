@@ -19,6 +19,7 @@ from struct import Struct
 
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InUse, NotFound
 
+# The LOOP_* ioctls of <linux/loop.h>, and BLKFLSBUF of <linux/fs.h>.
 _SET_STATUS = 0x4C04
 _GET_STATUS = 0x4C05
 _CLR_FD = 0x4C01
@@ -26,6 +27,7 @@ _SET_CAPACITY = 0x4C07
 _CONFIGURE = 0x4C0A
 _GET_FREE = 0x4C82
 _BLKFLSBUF = 0x1261
+# The LO_FLAGS_* bits of struct loop_info64.
 _READ_ONLY = 1
 _AUTOCLEAR = 4
 _DIRECT_IO = 16
@@ -82,6 +84,7 @@ def bound_devices(sys: Path = Path("/sys")) -> Iterator[LoopDevice]:
 
 
 def _sequence(number: int, sys: Path) -> int:
+    """Return the kernel's `diskseq` of a loop device, which changes with each binding, or 0 if it is unknown."""
     try:
         return int((sys / "block" / f"loop{number}" / "diskseq").read_text())
     except OSError:
@@ -179,6 +182,7 @@ def _free_number() -> int:
 def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: int) -> LoopDevice | None:
     """Bind the device to the open file `backing`. Return None if another program took the device first."""
     flags = _DIRECT_IO | (_READ_ONLY if read_only else 0)
+    # The field for the name has 64 bytes, including the terminating zero.
     name = os.fsencode(device.backing)[-63:]
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, name, b"", b"", 0, 0)
     config = _CONFIG.pack(backing, block_size, info)
@@ -245,6 +249,8 @@ def detach(device: LoopDevice, *, force: bool = False, timeout: float = 2.0) -> 
     if force:
         _clear(device, os.O_RDONLY)
         return
+    # The attempts above may have marked the device to be unbound on its last close. A detach that reports a failure
+    # must not take effect later.
     _cancel_autoclear(device)
     if is_bound(device):
         if holders := _holders(device):
@@ -283,6 +289,7 @@ def _holders(device: LoopDevice) -> list[str]:
 
 
 def _try_detach(device: LoopDevice) -> bool:
+    """Ask the kernel once to unbind the device, and return whether the binding has ended."""
     if has_ended(device):
         return True
     try:
@@ -295,6 +302,7 @@ def _try_detach(device: LoopDevice) -> bool:
             return True
         if error.errno not in (errno.EBUSY, errno.EROFS, errno.EACCES):
             raise
+        # If the device merely cannot be opened for writing, a read-only descriptor is enough to unbind it.
         if error.errno != errno.EBUSY:
             _clear(device, os.O_RDONLY)
     return not is_bound(device)

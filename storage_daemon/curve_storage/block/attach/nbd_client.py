@@ -13,9 +13,12 @@ from pathlib import Path
 from curve_storage.block.attach import nbd_protocol as nbd
 from curve_storage.errors import Aborted
 
-_CONNECT = 5.0
-_PAUSE = 0.02
-_GO_INFO = struct.Struct(">H")
+_CONNECT_TIMEOUT = 5.0
+_RECONNECT_PAUSE_SECONDS = 0.02
+_GO_INFO = struct.Struct(">H")  # The number of items of information that NBD_OPT_GO requests.
+_GREETING_SIZE = 18  # Two magic numbers of 8 bytes each, and 2 bytes of flags.
+_CLIENT_FLAGS = 0b11  # NBD_FLAG_C_FIXED_NEWSTYLE and NBD_FLAG_C_NO_ZEROES.
+_ERROR_BIT = 1 << 31  # It is set in the type of every reply that rejects an option.
 
 
 class Disconnected(Exception):
@@ -26,6 +29,7 @@ class NbdClient:
     """An NBD connection. Setting `stop` makes a request that is waiting for the server raise Aborted."""
 
     def __init__(self, path: Path, export: str, stop: threading.Event) -> None:
+        # The first connection raises this to 0.
         self.reconnects = -1
         self._path = path
         self._export = export.encode()
@@ -51,10 +55,11 @@ class NbdClient:
                     self._socket = self._connect()
                 return self._exchange(self._socket, command, offset, length, data)
             except (OSError, Disconnected) as error:
+                # This is an OSError too, but it is the server's answer and not a broken connection.
                 if isinstance(error, NbdError):
                     raise
                 self.close()
-                if self._stop.wait(_PAUSE):
+                if self._stop.wait(_RECONNECT_PAUSE_SECONDS):
                     raise Aborted(
                         "the request was cancelled while no NBD server answered", where=str(self._path)
                     ) from error
@@ -73,23 +78,25 @@ class NbdClient:
         return self._receive(connection, length) if command == nbd.Command.READ else b""
 
     def _connect(self) -> socket.socket:
+        """Connect to the server, and select the export with NBD_OPT_GO."""
         connection = socket.socket(socket.AF_UNIX)
         try:
-            connection.settimeout(_CONNECT)
+            connection.settimeout(_CONNECT_TIMEOUT)
             connection.connect(str(self._path))
-            if self._receive(connection, 18)[:16] != nbd.INIT_MAGIC + nbd.OPTION_MAGIC:
+            if self._receive(connection, _GREETING_SIZE)[:16] != nbd.INIT_MAGIC + nbd.OPTION_MAGIC:
                 raise Disconnected
             name = struct.pack(">I", len(self._export)) + self._export + _GO_INFO.pack(0)
             connection.sendall(
-                struct.pack(">I", 0b11) + nbd.OPTION.pack(nbd.OPTION_MAGIC, nbd.Option.GO, len(name)) + name
+                struct.pack(">I", _CLIENT_FLAGS) + nbd.OPTION.pack(nbd.OPTION_MAGIC, nbd.Option.GO, len(name)) + name
             )
             while True:
                 magic, _, kind, length = nbd.OPTION_REPLY.unpack(self._receive(connection, nbd.OPTION_REPLY.size))
                 self._receive(connection, length)
-                if magic != nbd.OPTION_REPLY_MAGIC or kind & (1 << 31):
+                if magic != nbd.OPTION_REPLY_MAGIC or kind & _ERROR_BIT:
                     raise Disconnected
                 if kind == nbd.OptionReply.ACK:
                     break
+            # `_receive` checks `stop` after each timeout.
             connection.settimeout(1.0)
         except BaseException:
             connection.close()

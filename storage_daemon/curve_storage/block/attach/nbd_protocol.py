@@ -111,6 +111,8 @@ class ErrorNumber(IntEnum):
     EOVERFLOW = 75
 
 
+# The parts of a structured reply are called chunks, and are unrelated to the chunks of a volume. These are
+# NBD_REPLY_FLAG_DONE, NBD_REPLY_TYPE_OFFSET_DATA and NBD_REPLY_TYPE_ERROR.
 CHUNK_DONE: Final = 1
 CHUNK_OFFSET_DATA: Final = 1
 CHUNK_ERROR_TYPE: Final = (1 << 15) + 1
@@ -179,6 +181,7 @@ class Negotiation:
             if len(data) < 4:
                 return 0
             self._flags = int.from_bytes(data[:4], "big")
+            # The client must set NBD_FLAG_C_FIXED_NEWSTYLE (bit 0), and may set NBD_FLAG_C_NO_ZEROES (bit 1).
             if self._flags & ~0b11 or not self._flags & 1:
                 raise InvalidArgument(f"unknown NBD client flags {self._flags:#x}")
             return 4
@@ -200,6 +203,7 @@ class Negotiation:
                 # This option has no error reply; the protocol requires closing the connection.
                 raise InvalidArgument("the NBD client requested an export that does not exist")
             out += export.size.to_bytes(8, "big") + export.flags.to_bytes(2, "big")
+            # Unless the client has set NBD_FLAG_C_NO_ZEROES, it expects 124 reserved bytes.
             if not (self._flags or 0) & 0b10:
                 out += bytes(124)
             self.transmission = export
@@ -246,6 +250,7 @@ class Negotiation:
             _reply(out, option, OptionReply.INFO, Info.NAME.to_bytes(2, "big") + export.name.encode())
         if Info.DESCRIPTION in requested:
             _reply(out, option, OptionReply.INFO, Info.DESCRIPTION.to_bytes(2, "big") + export.description.encode())
+        # These are the minimum, preferred and maximum sizes of a request.
         sizes = Struct(">HIII").pack(Info.BLOCK_SIZE, 1, PREFERRED_BLOCK, MAX_PAYLOAD)
         _reply(out, option, OptionReply.INFO, sizes)
         _reply(out, option, OptionReply.ACK)

@@ -3,6 +3,9 @@
 To avoid copies, a large write is received directly into the buffer that is passed to the device, and read data is sent
 without being joined to its header. Small replies are batched, and sent no later than the reply to the last request in
 flight.
+
+Each request takes one of two paths. A small read or write takes the device's *fast path*, and completes through a
+callback (`_FastRequest`). Every other request runs in an asyncio task.
 """
 
 from __future__ import annotations
@@ -109,6 +112,7 @@ class NbdServer:
 
     def oldest_request_age(self) -> float:
         """Return the age in seconds of the oldest request in flight, or 0 if there is none."""
+        # The first entry of each connection is its oldest.
         started = [start for connection in self._connections for start in list(connection.inflight.values())[:1]]
         return self.clock.monotonic() - min(started) if started else 0.0
 
@@ -159,6 +163,7 @@ class _Connection(asyncio.BufferedProtocol):
     """One client connection: negotiation, request parsing, replies and flow control."""
 
     def __init__(self, server: NbdServer) -> None:
+        # The monotonic start time of each unanswered request (a `_FastRequest` or a task), oldest first.
         self.inflight: dict[object, float] = {}
         self._server = server
         self._device = server.device
@@ -169,11 +174,12 @@ class _Connection(asyncio.BufferedProtocol):
         # The range of the receive buffer that has not been parsed yet.
         self._start = self._end = 0
         # The part of a large write's buffer that has not been received yet.
-        self._large: memoryview | None = None
-        self._large_request: Callable[[], None] | None = None
-        self._bytes = 0
+        self._large_write_rest: memoryview | None = None
+        self._begin_large_write: Callable[[], None] | None = None
+        self._inflight_bytes = 0
         # The monotonic time at which the requests that are being parsed count as started.
         self._parsed_at = 0.0
+        # The replies that the next `_flush` sends. While `_flush_due` is set, that call is scheduled or imminent.
         self._out: list[Buffer] = []
         self._out_size = 0
         self._flush_due = False
@@ -221,12 +227,14 @@ class _Connection(asyncio.BufferedProtocol):
         self._transport.close()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        if self._large is not None:
-            return self._large
+        """Return the memory into which the transport receives next: a large write's buffer or the usual one."""
+        if self._large_write_rest is not None:
+            return self._large_write_rest
         if self._start == self._end:
             self._start = self._end = 0
             return self._receive_buffer
         if _RECEIVE_BUFFER_SIZE - self._end < _MIN_RECEIVE_SPACE:
+            # Make room by moving the unparsed bytes to the front.
             rest = bytes(self._receive_buffer[self._start : self._end])
             self._receive_buffer[: len(rest)] = rest
             self._start = 0
@@ -234,13 +242,13 @@ class _Connection(asyncio.BufferedProtocol):
         return self._receive_buffer[self._end :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._large is not None:
-            self._large = self._large[nbytes:]
-            if len(self._large):
+        if self._large_write_rest is not None:
+            self._large_write_rest = self._large_write_rest[nbytes:]
+            if len(self._large_write_rest):
                 return
-            self._large = None
-            begin = self._large_request
-            self._large_request = None
+            self._large_write_rest = None
+            begin = self._begin_large_write
+            self._begin_large_write = None
             assert begin is not None
             self._parsed_at = self._server.clock.monotonic()
             begin()
@@ -251,11 +259,12 @@ class _Connection(asyncio.BufferedProtocol):
     # -- Parsing requests
 
     def _parse(self) -> None:
+        """Start the requests in the receive buffer, until one is incomplete or too many are in flight."""
         self._parsed_at = self._server.clock.monotonic()
         try:
             if self._negotiation.transmission is None and not self._negotiate():
                 return
-            while not self._stopped and self._large is None and not self._is_saturated():
+            while not self._stopped and self._large_write_rest is None and not self._is_saturated():
                 if not self._parse_request():
                     break
         except InvalidArgument as error:
@@ -315,6 +324,12 @@ class _Connection(asyncio.BufferedProtocol):
         return True
 
     def _parse_write(self, flags: int, cookie: int, offset: int, length: int, body: int) -> bool:
+        """Start a write whose data begins at the position `body` of the receive buffer.
+
+        A small write is copied out once it has arrived completely, and the result is False until then. A large write
+        gets its own buffer, into which the rest of its data is received. Even an invalid write is answered only after
+        all its data has been received, because the next request follows that data.
+        """
         if length > nbd.MAX_PAYLOAD:
             raise InvalidArgument(f"the NBD write of {length} bytes exceeds the maximum of {nbd.MAX_PAYLOAD}")
         error = self._validate(_WRITE, offset, length)
@@ -343,8 +358,8 @@ class _Connection(asyncio.BufferedProtocol):
         if arrived == length:
             begin()
         else:
-            self._large = view[arrived:]
-            self._large_request = begin
+            self._large_write_rest = view[arrived:]
+            self._begin_large_write = begin
         return True
 
     def _validate(self, command: int, offset: int, length: int) -> int:
@@ -369,7 +384,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _track_fast_request(self, fast_request: _FastRequest) -> None:
         self.inflight[fast_request] = fast_request.started = self._parsed_at
-        self._bytes += fast_request.length
+        self._inflight_bytes += fast_request.length
 
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
         server = self._server
@@ -394,7 +409,7 @@ class _Connection(asyncio.BufferedProtocol):
     def _start_task(self, coroutine: object, size: int) -> None:
         task: asyncio.Task[None] = self._loop.create_task(coroutine)  # type: ignore[arg-type]
         self.inflight[task] = self._server.clock.monotonic()
-        self._bytes += size
+        self._inflight_bytes += size
         task.add_done_callback(lambda done: self._on_task_done(done, size))
 
     def _on_task_done(self, task: asyncio.Task[None], size: int) -> None:
@@ -406,7 +421,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._on_request_ended(size)
 
     def _on_request_ended(self, size: int) -> None:
-        self._bytes -= size
+        self._inflight_bytes -= size
         if self._disconnecting and not self.inflight:
             self.hang_up()
         elif self._reading_paused:
@@ -431,6 +446,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._server.statistics.writes.record(clock.monotonic() - started, length)
 
     async def _run(self, command: int, flags: int, cookie: int, offset: int, length: int) -> None:
+        """Run and answer a request other than a write, in a task."""
         started = self._server.clock.monotonic()
         statistics = self._server.statistics
         try:
@@ -441,6 +457,7 @@ class _Connection(asyncio.BufferedProtocol):
             if command == nbd.Command.FLUSH:
                 await self._device.flush()
             elif command != nbd.Command.CACHE:
+                # This is TRIM or WRITE_ZEROES. A discarded range reads as zeros, so they are the same.
                 await self._device.discard(offset, length)
                 if flags & nbd.CommandFlag.FUA:
                     await self._device.flush()
@@ -507,7 +524,7 @@ class _Connection(asyncio.BufferedProtocol):
     # -- Flow control
 
     def _is_saturated(self) -> bool:
-        return len(self.inflight) >= _MAX_REQUESTS or self._bytes >= _MAX_BYTES or not self._writable
+        return len(self.inflight) >= _MAX_REQUESTS or self._inflight_bytes >= _MAX_BYTES or not self._writable
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and not self._transport.is_closing():
@@ -518,7 +535,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._reading_paused and not self._is_saturated() and not self._stopped:
             self._reading_paused = False
             self._transport.resume_reading()
-            if self._large is None:
+            if self._large_write_rest is None:
                 self._parse()
 
     def _disconnect(self) -> None:

@@ -1,4 +1,8 @@
-"""Report a copyset's facts, keys, segments, fences and cuts to an MDS that has been restored from a backup."""
+"""Report a copyset's facts, keys, segments, fences and cuts to an MDS that has been restored from a backup.
+
+The restored MDS does not know what happened after its backup, and reconstructs that from these reports.
+`wire.inventory` describes their fields.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     )
     written = {*copyset.chunks.ids(), *copyset.deferred.chunks()}
     written.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
+    # The chunks of a segment have consecutive, aligned IDs. Group them by (volume, first chunk of the segment).
     parts: dict[tuple[int, int], SegmentPart] = {}
     generations = copyset.allocations.generations.copy()
     async for allocations in batches(copyset.allocations.volumes.copy().items(), _CHUNKS_PER_STEP):

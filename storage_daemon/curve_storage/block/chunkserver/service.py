@@ -3,6 +3,14 @@
 A write is proposed with the request's own payload buffer and answered from the proposal's callback, so it needs no
 task. A read is answered directly in the handler if the leader lease is valid and the data is in the page cache. Only
 requests that must wait for a read barrier, the disk or another replica get a task.
+
+The fields of a request's header, `meta`, are described in `wire.messages`. `sn` is the volume's snapshot sequence
+number, which is 0 in a read of the current contents. `seq` numbers a writer's requests. The recurring test `meta.sn or
+volume in copyset.layers.volumes` asks whether the volume has snapshots or is a clone, in which case a chunk may be
+stored in several files (see `copyset.layer_stack`).
+
+The callback of a proposal gets two outcomes: `refusal`, with which the state machine has rejected the committed
+command, and `error`, if Raft could not commit it.
 """
 
 from __future__ import annotations
@@ -87,7 +95,7 @@ from curve_storage.wire.server import Request, Server
 from curve_storage.wire.token import RESTORE, VOLUME
 
 _MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
-_MASK: Final = BLOCK_SIZE - 1
+_BLOCK_MASK: Final = BLOCK_SIZE - 1
 
 log: Final = logs.get("service")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -160,6 +168,7 @@ class ChunkService:
         file = meta.chunk
         if meta.sn or meta.volume in copyset.layers.volumes:
             file = _destination(copyset, meta, meta.chunk, meta.offset, length)
+        # Both are empty unless a peer is short of space, or writes wait for space on this disk.
         if self._notices or self._with_deferred_writes:
             self.space.check(copyset, (file,))
         header = commands.WRITE_PREFIX + request.meta
@@ -220,6 +229,7 @@ class ChunkService:
             raise fenced_error(volume, copyset.writers.epoch(volume))
         if self._disk.read_only:
             raise self._disk.store_read_only()
+        # A new leader has not applied all earlier entries until it applies one of its own term.
         if copyset.applied_term != copyset.term:
             self.spawn(request, self._after_election(request, copyset, retry))
             return None
@@ -274,6 +284,7 @@ class ChunkService:
         group = copyset.group
         self.space.check_growth(copyset, volume)
         if not self._admission.admit(group, chunks, self.space.peer_capacity(copyset)):
+            # If this disk has enough free files, it is a peer that is too full.
             if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
                 raise self.space.peer_full_error(copyset)
             raise self._disk.no_space_error()
@@ -300,6 +311,7 @@ class ChunkService:
         self._chunk_mutation(request, commands.DELETE_PREFIX)
 
     def _chunk_mutation(self, request: Request, prefix: bytes, wait: bool = False) -> None:
+        """Propose a discard or a deletion. Without `wait`, an uncached chunk header is first read in a thread."""
         meta = unpack_chunk(request.meta)
         if prefix is commands.DELETE_PREFIX:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
@@ -449,6 +461,7 @@ class ChunkService:
     # ---- Reads
 
     def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+        """Check a read's token and epoch, and return its copyset. Leadership is left to the caller."""
         if request.identity is not None:
             if meta.sn:
                 request.identity.check_snapshot(meta.volume, _view(meta))
@@ -519,6 +532,7 @@ class ChunkService:
             raise self._not_leader(meta.group)
         request.reserve_reply(total)
         target = memoryview(read_buffer(total))
+        # The extents that cannot be read without waiting, each with its position in `target`.
         remaining: list[tuple[Extent, int]] = []
         start = 0
         for extent in extents:
@@ -590,6 +604,7 @@ class ChunkService:
         request.reply(b"", chunk.entries(0, BLOCKS))
 
     def _check_owner(self, request: Request, copyset: Copyset, chunk: int) -> None:
+        """Raise PermissionDenied unless the request's token may read the volume that the chunk belongs to."""
         identity = request.identity
         if identity is None or identity.cluster:
             return
@@ -624,9 +639,11 @@ class ChunkService:
         if meta.chunk in copyset.chunks.missing_chunks:
             raise Corruption("cannot serve the repair request: this replica also lacks the chunk's data", where=where)
         data: Buffer | None = None
+        # `data` stays None if the file is closed or replaced during the read.
         while data is None:
             chunk = copyset.chunks.get(meta.chunk)
             if chunk is None:
+                # The chunk was never written, so every block has the checksum 0 and there is no data.
                 request.reply(bytes(4 * count))
                 return
             data, bad = await read_checked(copyset, chunk, meta.offset, meta.length)
@@ -647,6 +664,7 @@ class ChunkService:
     # ---- Shared helpers
 
     def _group(self, group: int) -> Copyset:
+        """Return the local replica of a Raft group. Raise Unavailable during startup, or NotFound, if there is none."""
         copyset = self._groups.get(group)
         if copyset is None:
             pool, number = split_group(group)
@@ -697,7 +715,7 @@ class ChunkService:
 
 
 def _view(meta: ChunkMeta | VectorMeta) -> int:
-    """Return the snapshot that a read asks for, or PRESENT."""
+    """Return the snapshot that a read asks for, or PRESENT. A read sends the snapshot's number plus 1 as `sn`."""
     return meta.sn - 1 if meta.sn else PRESENT
 
 
@@ -735,7 +753,7 @@ def _check_sequence(volume: int, seq: int, low: int) -> None:
 
 
 def _check_extent(offset: int, length: int, max_length: int) -> None:
-    if offset < 0 or (offset | length) & _MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
+    if offset < 0 or (offset | length) & _BLOCK_MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
         raise InvalidArgument(
             f"invalid offset {offset} or length {length}: both must be multiples of {BLOCK_SIZE} within a chunk of "
             f"{CHUNK_SIZE} bytes, and the length must be at most {max_length}",

@@ -1,4 +1,8 @@
-"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts and keys of volumes."""
+"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts and keys of volumes.
+
+Most requests come from the MDS and are simply proposed to Raft; `copyset.layer_commands` applies them. A *cut* takes or
+deletes snapshots of a volume. The *facts* of a volume are a copy of its description, for a restore of the metadata.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +96,7 @@ class SnapshotService:
             raise refusal
 
     async def _cut(self, copyset: Copyset, meta: CutRequest) -> None:
+        """Propose a cut. After a volume's first one, also record which chunks were written before it."""
         if meta.version < 1 or meta.hold_ms < 0 or any(snapshot >= meta.sn for snapshot in meta.live):
             raise InvalidArgument(
                 "invalid cut: its version must be positive, its hold must not be negative, and its sequence number "
@@ -104,6 +109,7 @@ class SnapshotService:
             await self._propose(copyset, survey(copyset, meta.volume))
 
     async def _clone(self, copyset: Copyset, meta: CloneRequest) -> None:
+        # A rollback clones a volume from one of its own snapshots.
         if meta.volume == meta.source_volume and meta.sn <= meta.snapshot:
             raise InvalidArgument(
                 "invalid rollback: its sequence number must be greater than the snapshot", where=f"volume {meta.volume}"
@@ -111,18 +117,21 @@ class SnapshotService:
         await self._propose(copyset, meta)
 
     async def _flatten(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
+        """Mark a clone's chunks for flattening unless they are marked already, and return the status before that."""
         status = await self._status(copyset, meta)
         if any(stack.origin and not stack.origin.flatten for stack in copyset.layers.stacks_of(meta.volume)):
             await self._propose(copyset, meta)
         return status
 
     async def _status(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
+        """Return how many chunks of a volume still depend on a source, and the bytes in its layers by their birth."""
         await self._host.read_barrier(meta.group)
         stacks = copyset.layers.stacks_of(meta.volume)
         sizes = Counter[int]()
         for stack in stacks:
             for layer in stack.layers:
                 sizes[layer.birth] += layer.size
+        # The unary plus drops the entries of a Counter that are 0.
         return LayerStatus(sum(stack.origin is not None for stack in stacks), dict(+sizes))
 
     async def _usage(self, copyset: Copyset, meta: VolumeRequest) -> dict[int, VolumeUsage]:
@@ -168,6 +177,8 @@ def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, s
     changed = allocated = allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, ALL_BLOCKS))
     stack = copyset.layers.stack(chunk, volume)
     if base is not None:
+        # Only a block with data in one of the two snapshots can differ. Unless the chunk was cloned in between, it must
+        # also belong to a layer that was created in between.
         changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
         if stack.origin is None or stack.origin.sn <= base:
             changed &= stack.owned_between(base, snapshot)

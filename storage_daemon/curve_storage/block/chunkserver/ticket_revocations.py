@@ -1,5 +1,8 @@
 """Decide whether the issuer of a ticket may have discarded its range since. This module performs no I/O.
 
+A *ticket* is a signed permit with which a mount reads a range of a chunk directly. Its issuer is the volume's writer,
+which may later discard the range and reuse it for data that the mount must not see.
+
 A writer's mutations of a copyset are ordered by (epoch, generation, sequence number), and a ticket records the position
 of its issuer's next mutation. It is revoked by a discard in its chunk at or after that position.
 
@@ -48,10 +51,12 @@ class TicketRevocations:
             return True
         known = self._known_since.get((ticket.group, ticket.volume))
         if known is None or known[0] != term:
+            # Start to record the volume's discards. Any mutation up to now may have been one.
             self._limit_size()
             known = self._known_since[ticket.group, ticket.volume] = (term, writers.latest(ticket.volume))
         issued = (ticket.epoch, ticket.generation, ticket.next_seq)
-        return issued <= known[1] or issued <= self._discards.get((ticket.volume, ticket.chunk), _NEVER)
+        _term, unknown_until = known
+        return issued <= unknown_until or issued <= self._discards.get((ticket.volume, ticket.chunk), _NEVER)
 
     def _limit_size(self) -> None:
         if len(self._known_since) + len(self._discards) >= MAX_RECORDS:

@@ -1,4 +1,9 @@
-"""Serve reads from clients that have a ticket instead of the volume's token (see `wire.tickets`)."""
+"""Serve reads from clients that have a ticket instead of the volume's token (see `wire.tickets`).
+
+A *ticket* is a permit for one range of a chunk, which an object server signs for a mount. A read may name two
+*margins*: blocks directly before and after the requested data. The reply has only their checksums, with which the mount
+can verify a checksum that covers more than it has read.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from curve_storage.wire.messages import ChunkMeta, MessageType
 from curve_storage.wire.server import ANY, Request, Server
 from curve_storage.wire.tickets import MARGIN_CHECKSUMS, READ, Ticket
 
-_MASK: Final = BLOCK_SIZE - 1
+_BLOCK_MASK: Final = BLOCK_SIZE - 1
 _READ_SIZE: Final[int] = READ.size
 _NO_CHECKSUMS: Final = MARGIN_CHECKSUMS.pack(0, 0)
 
@@ -37,9 +42,10 @@ class _Read:
     def __init__(self, ticket: Ticket, offset: int, length: int, before: int, after: int) -> None:
         self.started = perf_counter()
         self.ticket = ticket
+        # The length is rounded up to whole blocks. The zeros are `sn`, `seq` and `low`, which this read does not use.
         self.meta = ChunkMeta(
             ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.offset + offset,
-            (length + _MASK) & ~_MASK, 0, 0, 0,
+            (length + _BLOCK_MASK) & ~_BLOCK_MASK, 0, 0, 0,
         )  # fmt: skip
         self.length = length
         self.before = before
@@ -109,7 +115,7 @@ class TicketService:
         if before > offset or offset + length + after > ticket.length:
             raise _refusal("range", "the range is outside the ticket")
         # The range may end within a block, unless a margin follows it.
-        is_misaligned = (offset | before | after) & _MASK or (after and length & _MASK)
+        is_misaligned = (offset | before | after) & _BLOCK_MASK or (after and length & _BLOCK_MASK)
         if not length or is_misaligned:
             raise InvalidArgument(
                 f"read refused: the range is empty or not aligned to blocks of {BLOCK_SIZE} bytes",

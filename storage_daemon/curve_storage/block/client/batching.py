@@ -80,6 +80,7 @@ class BatchingDataPath(DataPath):
     def __init__(self, cluster: Cluster, session: VolumeSession, stall: StallMonitor, *, timeout: float | None) -> None:
         super().__init__(cluster, session, stall, timeout=timeout)
         self._loop = asyncio.get_running_loop()
+        # The batches that have not been sent yet, by (kind, Raft group).
         self._queued: dict[tuple[int, int], Batch] = {}
         self._send_scheduled = False
         self._expect_more_writes = False
@@ -171,9 +172,11 @@ class BatchingDataPath(DataPath):
     def _on_reply(
         self, batch: Batch, pending: PendingRequest, reply: Reply | None, error: BaseException | None
     ) -> None:
+        """Complete the requests of a batch, or retry them one by one if the batch has failed."""
         self._expect_more_writes = len(batch.requests) > 1 and batch.kind == _WRITE
         if batch.kind == _WRITE:
             self._writes_in_flight[batch.group] -= 1
+            # Writes that have waited for this batch can go now.
             if not self._send_scheduled and (_WRITE, batch.group) in self._queued:
                 self._send_scheduled = True
                 self._loop.call_soon(self._send_all)

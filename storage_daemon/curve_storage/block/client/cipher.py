@@ -45,6 +45,7 @@ class VolumeCipher:
         """Return the plaintext of `data`. A block of zeros was never written or was discarded, and stays as it is."""
         stored = memoryview(data)
         plain = self._transform(offset, stored, encrypt=False)
+        # Only a block whose first byte is 0 can be all zeros, so compare just those.
         first_bytes = stored[::BLOCK_SIZE].tobytes()
         block = first_bytes.find(0)
         while block >= 0:
@@ -61,6 +62,7 @@ class VolumeCipher:
         return lambda data, error: done(self.decrypt(offset, data) if error is None else data, error)
 
     def _transform(self, offset: int, data: memoryview, *, encrypt: bool) -> memoryview:
+        """Encrypt or decrypt a range unit by unit. Only its first unit can have a prefix that is not in the range."""
         unit, prefix = divmod(offset, UNIT_BYTES)
         length = len(data)
         done = 0

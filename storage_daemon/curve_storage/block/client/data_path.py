@@ -57,6 +57,7 @@ class DataPath:
             ChunkNotExist: The chunk was never written, so the range consists of zeros.
             CurveError: Corruption, or another error that `classify_error` does not retry.
         """
+        # The error to raise if the blocks are still not restored after one wait.
         damage: CurveError | None = None
         while True:
             try:
@@ -104,6 +105,7 @@ class DataPath:
         attempts: RetryNumbering | None = None
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
+            """Build the header of one attempt. `failed` is the error of the previous attempt, if there was one."""
             nonlocal attempts, seq
             sn = low = 0
             if sequence is not None:

@@ -49,6 +49,7 @@ class RestoreWriter:
 
     async def renew_or_reopen(self, generation: int) -> None:
         """Replace a token that the chunkservers no longer accept."""
+        # Opening any segment returns a new token.
         await self._open(next(iter(self._segments)))
 
     async def list_unrestored(self, segment: int) -> list[int]:
@@ -78,13 +79,15 @@ class RestoreWriter:
 
     async def _fill(self, offset: int, length: int, data: Buffer) -> None:
         segment = offset // SEGMENT_SIZE
-        group, chunk = (self._segments.get(segment) or await self._open(segment))[offset % SEGMENT_SIZE // CHUNK_SIZE]
+        chunks = self._segments.get(segment) or await self._open(segment)
+        group, chunk = chunks[offset % SEGMENT_SIZE // CHUNK_SIZE]
         if data and self._cipher is not None:
             data = self._cipher.encrypt(offset, data)
         request = FillRequest(group, self._volume_id, chunk, offset % CHUNK_SIZE, length)
         await self._call(MessageType.CHUNK_FILL, request, data)
 
     async def _open(self, segment: int) -> segment_map.Chunks:
+        """Ask the MDS for a segment's chunks and cache them. The reply also has a token, and the key if needed."""
         request = backups_pb2.OpenRestoreRequest(
             volume_id=self._volume_id, offset=segment * SEGMENT_SIZE, with_key=self._cipher is None
         )

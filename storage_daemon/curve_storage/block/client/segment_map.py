@@ -78,6 +78,7 @@ class SegmentMap:
         # For each unallocated segment, which is all zeros, the monotonic time until which a reader trusts that.
         self._absent: dict[int, float] = {}
         self.loading: dict[tuple[int, bool], asyncio.Task[Chunks | None]] = {}
+        """The requests to the MDS in flight, by (segment, whether it allocates). `BlockVolume` maintains it."""
 
     def get(self, index: int) -> Chunks | None:
         chunks = self._lists.get(index)
@@ -99,6 +100,7 @@ class SegmentMap:
     def store(self, index: int, reply: mds_pb2.GetSegmentReply) -> Chunks | None:
         """Cache the MDS's reply, and return the segment's chunks, or None if it is unallocated."""
         if not reply.allocated:
+            # This reply may have been overtaken by that of a request which allocated the segment.
             if index not in self._packed:
                 self._absent[index] = self._clock.monotonic() + ABSENT_SECONDS
             return self.get(index)

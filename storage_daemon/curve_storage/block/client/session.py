@@ -34,6 +34,8 @@ from curve_storage.telemetry import logs
 
 OPEN_TIMEOUT = 5.0
 RENEW_TIMEOUT = 5.0
+_OPEN_STALL_KEY = -1
+"""Identifies the wait for the session in the `StallMonitor`, where the keys of requests are never negative."""
 _log = logs.get("client")
 
 
@@ -112,6 +114,7 @@ class VolumeSession:
             with_key=not self._id,
         )
         reply = await self._mds.namespace.OpenVolume(request, timeout=timeout)
+        # Only the first open fetches the key. A reopened session must still match the cipher that it has.
         if request.with_key:
             self.cipher = VolumeCipher(reply.data_key) if reply.volume.encrypted else None
         elif reply.volume.encrypted != (self.cipher is not None):
@@ -262,8 +265,8 @@ async def open_with_retries(session: VolumeSession, timeout: float | None, clock
         except CurveError as error:
             if not error.retryable or (deadline is not None and clock.monotonic() >= deadline):
                 raise
-            stall.waiting(-1, f"the MDS to open the volume: {error}")
+            stall.waiting(_OPEN_STALL_KEY, f"the MDS to open the volume: {error}")
         else:
-            stall.done(-1)
+            stall.done(_OPEN_STALL_KEY)
             return
         await asyncio.sleep(backoff.next())

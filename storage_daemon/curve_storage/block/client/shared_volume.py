@@ -6,6 +6,9 @@ Requests that the end of an epoch interrupts are repeated in the next one.
 
 The MDS opens a session only after all copysets have fenced the earlier epochs. By the time a write is repeated or
 refused, its earlier attempts can therefore no longer be applied.
+
+In this module, a *session* is the `BlockVolume` of one epoch. Ownership is either *explicit*, and changes only through
+`acquire`, or *automatic*, in which case a node asks for it whenever it has something to write.
 """
 
 from __future__ import annotations
@@ -191,12 +194,14 @@ class SharedVolume:
         result: Buffer,
         error: BaseException | None,
     ) -> None:
+        """Pass on the result of a batched request, or run `repeat` if the end of an epoch has interrupted it."""
         if isinstance(error, Fenced):
             self._tasks.spawn(_complete(repeat, done))
         else:
             done(result, error)
 
     async def _query(self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
+        """Run a request that needs no ownership, repeating it whenever its session ends."""
         while True:
             session = await self.wait_for_session()
             try:
@@ -281,6 +286,7 @@ class SharedVolume:
                 raise
             await asyncio.sleep(_RETRY_SECONDS)
             return False
+        # The change of the owner has started a new epoch, in which `_serve_epoch` opens the next session.
         session.abandon()
         return True
 
@@ -309,6 +315,7 @@ class SharedVolume:
         session = await self._open_session()
         if session is None:
             raise StopRepeating
+        # `is_owner` still describes the previous session.
         if self.is_owner == session.read_only:
             _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
         if self._session is not None:

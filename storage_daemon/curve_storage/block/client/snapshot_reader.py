@@ -6,6 +6,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import msgspec
 
@@ -50,8 +51,16 @@ class ChunkChange:
 
     def extents(self) -> list[tuple[int, int]]:
         """Return the (offset in the volume, length) of each run of blocks, in bytes."""
+        # In the reversed binary digits, the position of each 1 is a block number.
         runs = re.finditer("1+", f"{self.bitmap:b}"[::-1])
         return [(self.index * CHUNK_SIZE + run.start() * BLOCK_SIZE, len(run[0]) * BLOCK_SIZE) for run in runs]
+
+
+class _Segment(NamedTuple):
+    """A segment of a snapshot. `born` is the lowest version of its chunks, and `packed` their packed list."""
+
+    born: int
+    packed: bytes
 
 
 def _ref(volume: int, sn: int) -> pb.SnapshotRef:
@@ -76,8 +85,8 @@ class SnapshotReader:
         self._cluster = cluster
         self._timeout = timeout
         self._cipher: VolumeCipher | None = None
-        # The birth and the packed chunk list of each segment, by index.
-        self._segments: dict[int, tuple[int, bytes]] = {}
+        # The allocated segments, by their position in the volume.
+        self._segments: dict[int, _Segment] = {}
         stall = StallMonitor(cluster.clock, self.where)
         self._calls = CopysetClient(
             cluster, self, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
@@ -93,7 +102,7 @@ class SnapshotReader:
         while True:
             for each in reply.segments:
                 packed = segment_map.pack(segment_map.chunks_of(each.segment))
-                segments[each.segment.offset // SEGMENT_SIZE] = (each.born, packed)
+                segments[each.segment.offset // SEGMENT_SIZE] = _Segment(each.born, packed)
             if not reply.next_offset:
                 break
             request = pb.OpenRequest(snapshot=ref, offset=reply.next_offset)
@@ -117,6 +126,7 @@ class SnapshotReader:
 
     async def _reopen(self, *, with_key: bool, timeout: float | None = None) -> pb.OpenReply:
         ref = _ref(self.snapshot.volume_id, self.snapshot.sn)
+        # With an offset at the end, the reply lists no segments.
         request = pb.OpenRequest(snapshot=ref, offset=self.size, with_key=with_key)
         reply: pb.OpenReply = await self._cluster.mds.snapshots.Open(request, timeout=timeout)
         return reply
@@ -154,6 +164,7 @@ class SnapshotReader:
         if not chunks:
             return bytes(length)
         group, chunk = chunks[start % SEGMENT_SIZE // CHUNK_SIZE]
+        # `sn` is the snapshot's number plus 1, because 0 asks for the current contents.
         meta = ChunkMeta(
             group, chunk, self.snapshot.volume_id, epoch=0, generation=0, offset=start % CHUNK_SIZE, length=length,
             sn=self.snapshot.sn + 1, seq=0, low=0,
@@ -169,7 +180,7 @@ class SnapshotReader:
         return bytes(reply.payload)
 
     def _chunks_of(self, segment: int) -> segment_map.Chunks:
-        return segment_map.unpack(self._segments[segment][1]) if segment in self._segments else []
+        return segment_map.unpack(self._segments[segment].packed) if segment in self._segments else []
 
     async def chunks(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[ChunkChange, None]:
         """Yield the blocks that have data, in ascending order, starting with the chunk that contains `offset`.
@@ -198,6 +209,7 @@ class SnapshotReader:
 
         With `base_sn`, yield the ranges that may differ from that older snapshot instead.
         """
+        # Adjacent ranges are joined in [start, end), which is yielded when a gap follows.
         start = end = offset
         async with aclosing(self.chunks(base_sn, offset)) as changes:
             async for change in changes:
@@ -229,6 +241,7 @@ class SnapshotReader:
             ) from error
 
     async def _compare(self, segment: int, base: SnapshotReader | None) -> list[ChunkChange]:
+        """Return, for each chunk of a segment, the blocks that may differ from `base`, or all with data without one."""
         if base is None:
             return await self._query(segment, None)
         if base._chunks_of(segment) == self._chunks_of(segment):
@@ -249,7 +262,7 @@ class SnapshotReader:
             request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids, base_sn)
             reply = await self._call(MessageType.CHANGED_BLOCKS, group, msgspec.msgpack.encode(request), ANY_LENGTH)
             found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
-        born = self._segments[segment][0]
+        born = self._segments[segment].born
         return [
             ChunkChange(index, max(born, each.version), int.from_bytes(each.changed, "little"), each.chunk, each.stamp)
             for index, each in enumerate((found[chunk] for _, chunk in chunks), first)

@@ -51,6 +51,7 @@ CLOSE_GRACE: Final = 10.0
 
 _MAX_READ: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _BLOCK_MASK: Final = BLOCK_SIZE - 1
+"""`n & _BLOCK_MASK` is the position of byte `n` in its block, and `n & ~_BLOCK_MASK` is the start of that block."""
 _CHUNK_MASK: Final = CHUNK_SIZE - 1
 _SEGMENT_MASK: Final = SEGMENT_SIZE - 1
 _CHUNK_SHIFT: Final = CHUNK_SIZE.bit_length() - 1
@@ -295,6 +296,7 @@ class BlockVolume:
         if length == 0:
             return
         end = offset + length
+        # [first, last) are the whole blocks in the range. The partial blocks at its edges are overwritten with zeros.
         first, last = (offset + _BLOCK_MASK) & ~_BLOCK_MASK, end & ~_BLOCK_MASK
         if first >= last:
             await self._zero_edge(offset, end)
@@ -446,6 +448,7 @@ class BlockVolume:
         All affected blocks are locked exclusively, because a concurrent write to them would be undone.
         """
         end = offset + len(data)
+        # [start, stop) are all blocks that the range touches, and [first, last) below those that it covers completely.
         start, stop = offset & ~_BLOCK_MASK, (end + _BLOCK_MASK) & ~_BLOCK_MASK
         key, waits = self._range_lock.acquire_exclusive(start, stop)
         try:
@@ -502,6 +505,7 @@ class BlockVolume:
             loading[index, allocate] = task
             task.add_done_callback(lambda _task: loading.pop((index, allocate), None))
         try:
+            # Other requests may wait for the same lookup, so the cancellation of this one must not end it.
             return await asyncio.shield(task)
         except asyncio.CancelledError:
             if task.cancelled() and self._calls.fatal_error is not None:

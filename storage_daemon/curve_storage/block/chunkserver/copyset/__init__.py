@@ -11,4 +11,13 @@ conditions, such as a full disk or a corrupt block, affect only where this repli
 - `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.
 - `raft_snapshot`, `raft_snapshot_delta`, `raft_snapshot_merge`: full and incremental transfers to another replica.
 - `registry`: all replicas on one disk.
+
+These terms occur throughout the package:
+
+- A *checkpoint* syncs a replica's files, so that the log up to its index need not be replayed after a crash.
+- A *Raft snapshot* is a copy of a whole replica for another member. It is unrelated to the snapshots of a volume.
+- `sn` is a volume's snapshot sequence number. Taking a snapshot raises it, and every write carries it.
+- `seq` is the number of a writer's request, with which a retry is recognized.
+- A *mask* is a set of a chunk's 4 KiB blocks as an integer, in which bit `b` stands for block `b`.
+- A *bad* block is corrupt or absent on this replica, and must be fetched from another one.
 """

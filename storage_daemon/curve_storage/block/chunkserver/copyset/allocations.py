@@ -2,6 +2,9 @@
 
 The table is part of the replicated state and changes only through Raft commands, so all replicas make the same
 decisions. It is complete from the creation of the copyset: a chunk without an entry belongs to no volume.
+
+A volume can be used while it is restored from a backup, so the table also records which blocks are still missing. Such
+a set of blocks is a *mask*: an integer in which bit `b` stands for block `b` of the chunk.
 """
 
 from __future__ import annotations

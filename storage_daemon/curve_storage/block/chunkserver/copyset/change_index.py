@@ -61,6 +61,7 @@ class ChangedBlocks:
         self.active_snapshots = 0
         """The number of Raft snapshots that are being sent."""
         self.idle_checkpoints = 0
+        """The number of checkpoints since the last Raft snapshot ended. See `_RETAIN_CHECKPOINTS`."""
 
     def start_interval(self, applied: int) -> None:
         """Start a new set of changed blocks for the writes after log index `applied`, where a Raft snapshot begins.
@@ -75,7 +76,8 @@ class ChangedBlocks:
         """Record that a byte range of a chunk has changed."""
         first = offset // BLOCK_SIZE
         end = -(-(offset + length) // BLOCK_SIZE)
-        self._newest[chunk] = self._newest.get(chunk, 0) | (1 << end) - (1 << first)
+        blocks = (1 << end) - (1 << first)  # The bits from `first` up to, but not including, `end`.
+        self._newest[chunk] = self._newest.get(chunk, 0) | blocks
 
     def covers(self, after: int) -> bool:
         """Return whether the record of changed blocks reaches back to the Raft log index `after`."""
@@ -184,6 +186,7 @@ def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
 
     If no readable file matches that checkpoint, return an empty record that starts there.
     """
+    # After a crash between the writing of `meta` and `commit`, the matching file still has its temporary name.
     for name in (FILE, NEXT_FILE):
         with suppress(Corruption, OSError):
             return decode((directory / name).read_bytes(), group, index, term, where=str(directory / name))

@@ -120,6 +120,7 @@ class ChunkDirectory:
         self.group = group
         self._pool = pool
         self._files = files
+        # The chunks that have a file on this disk. The value is None while the file is closed.
         self._chunks: dict[int, ChunkFile | None] = {}
         self.missing_chunks: set[int] = set()
         """The chunks that exist in the replicated state but have no file on this disk."""
@@ -150,6 +151,7 @@ class ChunkDirectory:
         """
         self.held: set[int] = set()
         """The chunks whose file must not be recycled or replaced, because it has payloads of log entries."""
+        # The chunks that have a spare file, as the module's docstring defines it.
         self._spare: set[int] = set()
         self.has_unsynced_names = True
         """Whether a file may have been renamed into the directory since it was last synced for a payload."""
@@ -180,6 +182,7 @@ class ChunkDirectory:
             elif chunk in listed and chunk not in missing_chunks:
                 present.add(chunk)
             elif chunk >= 0 and not is_layer(chunk):
+                # The file may hold the only copy of a payload that the replay of the log needs.
                 self._spare.add(chunk)
             else:
                 self._pool.recycle(self.path / name)
@@ -309,6 +312,7 @@ class ChunkDirectory:
         return chunk_file
 
     def _create(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
+        """Give a chunk a file and open it, or return None if there is no space."""
         self.check_not_removed()
         path = self.path / chunk_file_name(chunk)
         try:
@@ -329,6 +333,7 @@ class ChunkDirectory:
             raise disk_failed(error, path) from error
         chunk_file = ChunkFile(path, self.group, chunk, self._owners.get(chunk, volume), sn)
         if chunk in self.missing_chunks:
+            # The new file is empty although the chunk has data, so every block must be fetched.
             self.missing_chunks.discard(chunk)
             chunk_file.mark_all_bad()
         self._chunks[chunk] = chunk_file
@@ -417,6 +422,7 @@ class ChunkDirectory:
         """
         chunk_file = self._chunks.get(chunk)
         unknown = max(now, self._snapshot_indexes.get(chunk, 0))
+        # The recorded index applies only to blocks that were never stored here. A corrupted block may be newer.
         if chunk in self.missing_chunks or (
             chunk_file is not None and chunk_file.bad.issuperset(blocks) and chunk_file.corrupted.isdisjoint(blocks)
         ):
@@ -457,6 +463,7 @@ class ChunkDirectory:
                 chunk_file = self._chunks.pop(chunk)
                 if chunk_file is not None:
                     self._files.remove(chunk_file)
+                # The file has payloads of log entries, so it stays as a spare file until `release_file`.
                 if chunk in self.held:
                     self._spare.add(chunk)
                 else:

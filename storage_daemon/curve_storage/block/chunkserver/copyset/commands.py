@@ -153,6 +153,7 @@ def unknown_command_error(header: bytes) -> NewerVersion:
 
     The cause must be a newer version and not corruption, because the WAL's checksums have verified the entry.
     """
+    # The zeros stand in for a header that is too short.
     op, version = (*header[: PREFIX.size], 0, 0)[:2]
     return NewerVersion(
         f"command {op} of format {version} is not known to this version",

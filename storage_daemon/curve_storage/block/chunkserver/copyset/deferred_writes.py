@@ -21,6 +21,7 @@ class ChunkChange(NamedTuple):
     """A write to whole blocks of a chunk, or a discard if `data` is None.
 
     If `data` is empty, this replica never received the new contents, and must fetch them from another one.
+    `sn` is the volume's snapshot sequence number, and `offset` and `length` are in bytes within the chunk.
     """
 
     volume: int
@@ -35,6 +36,7 @@ class ChunkChange(NamedTuple):
 
     @property
     def is_unknown(self) -> bool:
+        """Whether this is a write whose data this replica never received."""
         return self.data is not None and not self.data
 
     @property

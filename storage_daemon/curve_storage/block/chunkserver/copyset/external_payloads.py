@@ -91,6 +91,7 @@ class ExternalPayloads:
         self._io = io
         self.placed: dict[int, list[_Reservation]] = {}
         """For each chunk, the payloads in its file whose entries have not taken effect."""
+        # For each chunk, the ranges that were discarded after the last checkpoint.
         self._discarded: dict[int, list[_Reservation]] = {}
         self.awaits_checkpoint = False
         """Whether a large range has been discarded, and can take external payloads only after a checkpoint."""
@@ -98,6 +99,11 @@ class ExternalPayloads:
     # ---- Appending
 
     def place(self, entry: LogEntry, unapplied: Sequence[LogEntry]) -> ChunkPayloadWrite | None:
+        """Reserve the place of an entry's payload in its chunk file, and return the write that stores it there.
+
+        Return None if the rules in the module's docstring do not allow that. The payload then goes to the WAL.
+        `unapplied` holds the earlier entries of the log that have not been applied yet.
+        """
         if commands.operation(entry.header) != commands.WRITE:
             return None
         meta = commands.parse_chunk_meta(entry.header)
@@ -143,9 +149,11 @@ class ExternalPayloads:
         return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
+        """Return the mask of the blocks that the entry `other` can change in the file with the payload of `entry`."""
         return _changed_blocks(other, commands.parse_chunk_meta(entry.header))
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
+        """Reserve again the blocks and files of the log's entries with external payloads, after a restart."""
         chunks = self._replica.chunks
         for entry in entries:
             meta = commands.parse_chunk_meta(entry.header)
@@ -216,6 +224,11 @@ class ExternalPayloads:
     # ---- Sending
 
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
+        """Read an entry's payload back from its chunk file, to send it to a follower.
+
+        Return the header, the payload and the mask of the blocks that no longer have the entry's data. If there are
+        any, the header is that of an INCOMPLETE_WRITE command and the payload omits them.
+        """
         meta = commands.parse_chunk_meta(entry.header)
         expected = reference_of(entry)
         # The replica can be removed during the read.
@@ -252,6 +265,7 @@ def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[in
 
 
 def _after(reservations: list[_Reservation], index: int) -> list[_Reservation]:
+    """Return the reservations that a checkpoint at the log index `index` does not release."""
     return [each for each in reservations if each.at > index]
 
 

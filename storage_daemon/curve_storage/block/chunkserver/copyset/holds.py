@@ -1,5 +1,7 @@
 """Delay the replies to a volume's writes while a group snapshot is being taken.
 
+A *cut* is the Raft command with which a copyset takes a volume's snapshot, and a *hold* is the delay that follows it.
+
 No write that follows one volume's cut may be acknowledged before all volumes of the group are cut. Otherwise a write
 that depends on it could enter another volume's snapshot. Refusals are delayed too, because they reveal the new sequence
 number, with which the writer would get past the copysets that have not been cut yet.
@@ -54,6 +56,7 @@ class HeldResult:
     def after_hold(self, reply: Callable[[], None]) -> None:
         """Call `reply` as soon as no group snapshot delays the replies to the volume's writes."""
         if self.volume in self.holds.active:
-            self.holds.active[self.volume][1].append(reply)
+            _timer, waiting = self.holds.active[self.volume]
+            waiting.append(reply)
         else:
             reply()

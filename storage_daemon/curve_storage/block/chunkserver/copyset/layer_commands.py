@@ -3,6 +3,9 @@
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
 have a MessagePack payload, whose type is listed in `_TYPES`.
+
+The *facts* of a volume are a copy of its description that the MDS keeps in copysets, for a restore of its metadata.
+`wire.snapshots` and `wire.inventory` explain what each request means.
 """
 
 from __future__ import annotations
@@ -102,6 +105,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
     if isinstance(command, KeyRecordsRequest):
         for volume, record in command.records.items():
             if copyset.writers.epoch(volume) != DELETED:
+                # Of two records, the greater one wins, so the order in which requests arrive does not matter.
                 copyset.key_records[volume] = max(record, copyset.key_records.get(volume, b""))
         return None
     volume = command.volume
@@ -109,10 +113,12 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
         # A request that was delayed past the deletion of its volume must not leave entries behind.
         return None
     if isinstance(command, FactsRequest):
-        if command.version > copyset.facts.get(volume, (0, b""))[0]:
+        stored_version, _ = copyset.facts.get(volume, (0, b""))
+        if command.version > stored_version:
             copyset.facts[volume] = command.version, command.facts
         return None
     cuts = layers.track(volume)
+    # A command whose condition is false is repeated or outdated, and does nothing.
     match command:
         case CutRequest() if command.version > cuts.version:
             if refusal := layers.cut(command):
@@ -128,6 +134,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
                 if copyset.allocations.permits(chunk, volume):
                     layers.discard(copyset, chunk, volume, ALL_BLOCKS)
         case VolumeRequest():
+            # This is FLATTEN.
             layers.flatten(volume)
         case Survey() if cuts.older_chunks is None:
             cuts.older_chunks = set(command.chunks)
@@ -135,6 +142,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
 
 
 def _clone(copyset: LayeredCopyset, request: CloneRequest) -> CurveError | None:
+    """Apply a CLONE command, which also allocates the new chunks to the volume. Return the error if it is refused."""
     pairs = [(first + step, source + step) for first, count, source in request.ranges for step in range(count)]
     is_foreign = copyset.allocations.is_foreign
     for chunk, source in pairs:

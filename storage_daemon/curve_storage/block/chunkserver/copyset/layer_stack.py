@@ -7,7 +7,12 @@ block. Blocks that no layer owns come from the chunk's origin if it is a clone, 
 Layers that no snapshot separates form a *tier*, which happens when a snapshot is deleted. Every view sees all of a tier
 or none of it. Changes always go to the lowest layer of a tier, so the others only shrink until they are gone.
 
-Sets of blocks are masks (see `block_bitmap`).
+Sets of blocks are masks (see `block_bitmap`): integers in which bit `b` stands for block `b`.
+
+For example, a chunk is written, snapshot 5 is taken, and block 2 is overwritten with the sequence number 6. The chunk
+now has two layers: its ordinary file, which owns every block, and a layer born at 6, which owns block 2. View 5 sees
+only the first. PRESENT reads block 2 from the second, and the rest from the first. When snapshot 5 is deleted, the two
+form a tier, block 2 moves down, and the second layer disappears.
 """
 
 from __future__ import annotations
@@ -71,7 +76,10 @@ class Layer:
 
 
 class Origin(NamedTuple):
-    """The chunk and snapshot that a chunk was cloned from, and the clone's own sequence number at that time."""
+    """The chunk and snapshot that a chunk was cloned from, and the clone's own sequence number at that time.
+
+    `flatten` is set once the chunk is to get its own copy of the blocks that it reads from that source.
+    """
 
     chunk: int
     volume: int
@@ -129,6 +137,7 @@ class LayerStack:
     def record_change(self, sn: int, snapshots: Sequence[int]) -> None:
         """Record that the chunk's contents have changed while the volume's snapshot sequence number was `sn`."""
         if not self.versions or self.versions[-1] != sn:
+            # Of the earlier versions, keep only those that a snapshot still has.
             self.versions = [*sorted({self.version(view) for view in snapshots} - {0}), sn]
 
     def version(self, view: int) -> int:

@@ -1,5 +1,9 @@
 """Map the chunks of volumes with snapshots, and of clones, to the files that hold their blocks.
 
+A snapshot freezes a chunk's files, and later writes go to a sparse *layer* file on top of them. Read `layer_stack`
+first, which defines layers, the base, views, tiers and masks. *Merging* moves the blocks of a layer down after the
+snapshot below it was deleted. *Flattening* copies the blocks that a clone shares with its source, its *origin*.
+
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
 files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,
 checkpoints, repair, scrubbing, deferred writes and Raft snapshots.
@@ -89,6 +93,7 @@ class LayerTable:
         if stack is None:
             stack = LayerStack(chunk, volume)
             older = self.volumes[volume].older_chunks
+            # A chunk that was, or may have been, written before the first snapshot is in its ordinary file.
             if older is None or chunk in older:
                 stack.layers.append(Layer(chunk, 0, ALL_BLOCKS))
         return stack
@@ -97,6 +102,7 @@ class LayerTable:
         return list(self._by_volume.get(volume, {}).values())
 
     def has_view(self, volume: int, view: int) -> bool:
+        """Return whether the table tracks the volume, and `view` is PRESENT or one of its existing snapshots."""
         cuts = self.volumes.get(volume)
         return cuts is not None and (view == PRESENT or view in cuts.live)
 
@@ -123,6 +129,7 @@ class LayerTable:
         found = []
         while True:
             stack = self.stack(chunk, volume)
+            # The newest layer that the view sees and that owns a block decides it. `blocks` keeps the undecided ones.
             for layer in reversed(stack.layers):
                 if layer.birth <= view and (decided := blocks & layer.owned):
                     if data := decided & layer.data:
@@ -133,6 +140,7 @@ class LayerTable:
             origin = stack.origin
             if origin is None or view < origin.sn:
                 return found
+            # Look for the remaining blocks in the snapshot from which the chunk was cloned.
             chunk = origin.chunk
             volume = origin.volume
             view = origin.snapshot
@@ -164,6 +172,8 @@ class LayerTable:
         origin = stack.origin
         snapshots = self._retained(stack)
         if origin is not None:
+            # These are the blocks that some view still reads from the origin. If there are none, the dependency can end
+            # without copying anything.
             visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
             if origin.flatten or not visible:
                 filled = layers[0].owned if layers and layers[0].file == chunk else 0
@@ -187,6 +197,7 @@ class LayerTable:
         return sorted({*live, *clones.values()}) if clones else live
 
     def _is_empty(self, stack: LayerStack) -> bool:
+        """Return whether a chunk has no layer and reads no data from an origin, so its first write creates the base."""
         return not stack.layers and not self.locate(stack.chunk, stack.volume, PRESENT, ALL_BLOCKS)
 
     # ---- Commands that change only the table
@@ -268,12 +279,14 @@ class LayerTable:
             return
         ids = [layer.file for layer in stack.layers]
         if move.source:
+            # This merges a layer into the lowest one of its tier, unless it is gone already.
             if move.source not in ids:
                 return
             top = ids.index(move.source)
             position = stack.tier_start(top, self._retained(stack))
             blocks = move.blocks & stack.layers[top].owned
         elif stack.origin is not None:
+            # This flattens a clone: the base takes the blocks of the origin that it does not own yet.
             if move.chunk not in ids:
                 stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
             position = 0
@@ -283,6 +296,7 @@ class LayerTable:
             return
         target = stack.layers[position]
         self._assign(files, stack, position, top + 1, blocks, blocks & move.data)
+        # The payload has every run of `move.data`, but only the parts that are still in `blocks` are written.
         for offset, length in extents(move.data):
             for start, size in extents(mask_of(offset, length) & blocks):
                 data = payload[start - offset : start - offset + size]
@@ -334,11 +348,14 @@ class LayerTable:
         if target.file != stack.chunk:
             self._update(files, target, owned, (target.data | blocks) ^ zeros)
             return
+        # The target is the base, whose file records itself which blocks are zeros.
         target.assign(owned, owned, 0)
         for offset, length in extents(zeros):
             files.discard_in_file(target.file, stack.volume, target.birth, offset, length)
+        # A base that owns every block hides the origin completely.
         if owned == ALL_BLOCKS:
             self._detach(stack)
+        # The discard of all blocks has deleted the base's file, so the chunk is empty again.
         if zeros == ALL_BLOCKS and len(stack.layers) == 1:
             stack.layers.clear()
 
@@ -372,6 +389,7 @@ class LayerTable:
                 self._nominate(self.stacks[origin.chunk])
 
     def _nominate(self, stack: LayerStack) -> None:
+        """Add a chunk to `candidates` if it may have layers to merge or an origin to flatten."""
         if len(stack.layers) > 1 or stack.origin is not None:
             self.candidates[stack.chunk] = None
 

@@ -4,6 +4,9 @@ The sender streams pieces of at most 1 MiB while writes continue. `meta` describ
 contents may be newer. The receiver replays the log from index + 1, which rewrites every block that changed in the
 meantime and deletes every chunk that was removed.
 
+A *bad* block is corrupt or absent on a replica. A *missing* chunk has no file there. The *pool* is the disk's stock of
+preallocated chunk files, and *deferred writes* are committed writes that wait in memory because the disk is full.
+
 Incremental snapshots. A receiver with an older state keeps its files for the chunks that have not changed since. Each
 other chunk arrives in a new file from the pool, so the transfer needs free files only for those. Chunks that are
 missing or bad on the receiver are always sent.
@@ -101,11 +104,13 @@ class CopysetSource:
         """Set once a peer has failed to respond to a repair, so that later bad blocks do not wait for it again."""
 
     def exclude_existing(self, held: bytes) -> None:
+        """Make the snapshot incremental, given the receiver's encoded `ReceiverState`."""
         self._receiver = raft_snapshot_delta.decode_receiver_state(held)
 
     async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         missing_chunks = set(self._meta.missing_chunks)
         # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
+        # `meta` lists the chunks that are missing here as ordinary ones, because they are sent from peers' copies.
         incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
         chunks = sorted({*self._meta.chunks, *missing_chunks})
         meta = replace(
@@ -117,6 +122,7 @@ class CopysetSource:
         unchanged: set[int] = set()
         if self._receiver is not None:
             unchanged = self._changes.unchanged(chunks, self._receiver.index) - self._receiver.lacking
+            # Of a changed chunk that the receiver has intact, the changed blocks are enough, if they are known.
             if self._recent is not None and self._recent.covers(self._receiver.index):
                 self._partial_chunks = frozenset(chunks) - unchanged - self._receiver.lacking
             changes = self._changes.encode(meta.group, meta.index, meta.term)
@@ -229,6 +235,7 @@ class CopysetSource:
     async def _data_pieces(
         self, name: str, chunk: ChunkFile, runs: list[tuple[int, int]]
     ) -> AsyncIterator[SnapshotPiece]:
+        """Yield the data of a chunk's (first block, count) runs, trying to repair blocks that fail verification."""
         loop = asyncio.get_running_loop()
         for first, count in self._runs_to_send(chunk, runs):
             if self._closed:
@@ -279,6 +286,7 @@ class CopysetSink:
         self._path = copyset.path.with_name(copyset.path.name + INCOMING)
         self._pool.released.discard(self._path)
         self._path.mkdir(parents=True)
+        # The files that precede the chunks. They are collected in memory, and used or written by `commit`.
         self._small_files = {checkpoint.FILE: bytearray(), raft_snapshot_delta.FILE: bytearray()}
         self._handles: dict[str, FileHandle] = {}
         self._closed_layers: set[str] = set()
@@ -298,6 +306,7 @@ class CopysetSink:
         self._skipped: set[int] = set()
         """The chunks that had no file on this replica and are not stored now either, because there is no space."""
         self._aborted = False
+        # The snapshot's log index, which is known once the first piece of a chunk has arrived.
         self._index = 0
         self._sender_deferred = DeferredWrites()
         """The committed writes for which the sender had no disk space.
@@ -305,6 +314,7 @@ class CopysetSink:
         The chunk files that arrive do not include them.
         """
         self.held = ReceiverState(copyset.applied, frozenset(self._lacking())).encode()
+        """What this replica has already. The sender gets it in `exclude_existing`."""
 
     def _lacking(self) -> set[int]:
         """Return the chunks of which this replica has no complete, current file."""
@@ -332,6 +342,7 @@ class CopysetSink:
         path = self._path / piece.name
         handle = self._handles.get(piece.name)
         if handle is None:
+            # This is the first piece of a file. Files arrive one after another, so the previous one is complete.
             self._check_format(piece)
             await self._finish_chunk()
             if _parse_chunk_id(piece.name) in self._replaced_early or piece.name in self._closed_layers:
@@ -458,6 +469,7 @@ class CopysetSink:
             NoSpace: The pool is empty and this snapshot cannot free any file.
             Aborted: The snapshot was aborted.
         """
+        # The remaining time for which it is worth waiting for the pool to clean the files that were freed.
         wait_seconds = 0.0
         chunk_id = _parse_chunk_id(path.name)
         chunks = self._copyset.chunks
@@ -469,7 +481,8 @@ class CopysetSink:
             except NoSpace:
                 if await self._replace_early():
                     wait_seconds = _CLEANING_TIMEOUT
-                if not (chunks.lacks_file(chunk_id) or (wait_seconds > 0 and self._pool.is_recycling)):
+                expects_free_file = wait_seconds > 0 and self._pool.is_recycling
+                if not chunks.lacks_file(chunk_id) and not expects_free_file:
                     with suppress(NoSpace):
                         # Exceeding the pool's size is temporary, because this file will replace the chunk's old one.
                         self._pool.take_or_allocate(path, share=4)
@@ -496,6 +509,7 @@ class CopysetSink:
                 await loop.run_in_executor(copyset.context.io, os.fsync, handle.fd)
                 self._check_not_aborted()
                 self._check_not_overtaken()
+                # Check again, because log entries may have been appended or applied during the sync.
                 if not self._can_replace_early(chunk_id):
                     continue
                 del self._handles[name]
@@ -549,6 +563,7 @@ class CopysetSink:
         )
 
     async def commit(self, index: int) -> None:
+        """Make the received snapshot durable, replace the replica's directory with it, and load it."""
         self._check_not_aborted()
         await self._finish_chunk()
         copyset = self._copyset
@@ -562,6 +577,7 @@ class CopysetSink:
                 todo="Send the snapshot again",
             )
         files: dict[str, bytes] = {}
+        # These chunks keep the file that they have in the replica's directory now.
         kept = set(self._replaced_early)
         if sent := bytes(self._small_files[raft_snapshot_delta.FILE]):
             delta = raft_snapshot_delta.decode_delta(sent, where=where)
@@ -592,9 +608,10 @@ class CopysetSink:
             if old_writes := self._overwritten():
                 raise Aborted(
                     f"cannot install the Raft snapshot: {len(old_writes)} received chunks were written to by older "
-"log entries", where=copyset.path.name,
+                    "log entries",
+                    where=copyset.path.name,
                     todo="The snapshot is retried automatically",
-                )  # fmt: skip
+                )
             try:
                 handles = list(self._handles.values())
                 await loop.run_in_executor(io, make_ready, copyset.path, handles, files)
@@ -649,4 +666,5 @@ def _parse_chunk_id(name: str) -> int:
 
 
 def _matches(data: memoryview, block: int, entry: int) -> bool:
+    """Return whether a block of `data` has the checksum `entry`. A checksum of 0 is stored as 1."""
     return (crc32c(data[block * BLOCK_SIZE : (block + 1) * BLOCK_SIZE]) or 1) == entry

@@ -51,6 +51,7 @@ class ChunkMerger:
         self._handle = handle
         self._head = head
         self._check_not_overtaken = check_not_overtaken
+        # The blocks that have arrived, as a mask in which bit `b` stands for block `b`.
         self._received = 0
 
     def mark_received(self, offset: int, length: int) -> None:
@@ -62,6 +63,7 @@ class ChunkMerger:
     def _missing(self) -> list[tuple[int, int]]:
         """Return the (first block, count) runs of data that the incremental snapshot omitted as unchanged."""
         table = memoryview(self._head)[HEADER_SIZE:].cast("I")
+        # A block with a checksum has data on the sender.
         omitted = [block for block in range(BLOCKS) if table[block] and not self._received >> block & 1]
         return block_runs(omitted, _MAX_RUN_BLOCKS)
 
@@ -84,10 +86,12 @@ class ChunkMerger:
         loop = asyncio.get_running_loop()
         table = memoryview(bytes(self._head))[HEADER_SIZE:].cast("I")
         for first, count in missing:
+            # Without an old file, the run cannot be copied, which counts as a failure of its first block.
             bad = [first]
             if old_file is not None:
                 bad = await loop.run_in_executor(io, _copy, old_file, self._handle, first, table[first : first + count])
             if bad:
+                # A block that newer log entries have overwritten differs too, but must not be marked as bad.
                 self._check_not_overtaken()
                 # Marking the blocks as bad makes the next snapshot send the whole chunk.
                 if old_file is not None:

@@ -6,6 +6,11 @@ never diverge. If this particular disk has no space for a write, the data is kep
 A checkpoint first makes the chunk files durable and then writes the `meta` file. `meta` holds the writer table exactly
 as it was at the checkpoint's log index. With a newer table, the replay would treat commands as duplicates although
 their data is not on the disk.
+
+A write passes through two steps. `apply` checks that the chunk belongs to the volume, that the writer is not fenced and
+that the request is no duplicate, and queues the data. After the replies have been sent, `flush_applied` writes the
+queue to the chunk files. A volume that has snapshots or is a clone is called *layered*: its `LayerTable` chooses the
+file for each write. The package's docstring defines the other terms.
 """
 
 from __future__ import annotations
@@ -144,9 +149,12 @@ class Copyset:
         self.leader = False
         self.term = 0
         self.applied = self.applied_term = 0
+        # The log index of the last checkpoint.
         self._durable = 0
         self._meta_corrupt = False
+        # The chunks in which a discard has left no written block. A checkpoint frees their files.
         self._emptied: set[int] = set()
+        # The writes that wait for `flush_applied`.
         self._unwritten: list[_AcceptedWrite] = []
         self.changes = change_index.ChangeIndex()
         self.deferred = DeferredWrites()
@@ -260,6 +268,7 @@ class Copyset:
             DiskFailed: A write failed.
             Unavailable: The replica was removed.
         """
+        # Once a chunk has failed to get a file, skip the other chunks that need one.
         no_files = False
         for chunk_id in self.deferred.chunks():
             new = self.chunks.lacks_file(chunk_id)
@@ -269,6 +278,7 @@ class Copyset:
         return not self.has_deferred_writes
 
     def _retry_chunk(self, chunk_id: int) -> bool:
+        """Write a chunk's deferred changes in order until one finds no space, and return whether all were written."""
         changes = self.deferred.changes_of(chunk_id)
         for done, change in enumerate(changes):
             if not self._try_write(chunk_id, change):
@@ -377,6 +387,10 @@ class Copyset:
     # ---- Commands
 
     def _execute(self, index: int, term: int, header: bytes, payload: memoryview) -> HeldResult | CurveError | None:
+        """Apply one command. Return None, or the error with which it is refused, or either as a `HeldResult`.
+
+        A refusal is a result and not an exception, because it is the same on every replica and the log continues.
+        """
         op = commands.operation(header)
         if op == commands.WRITEV:
             vector, extents = commands.parse_vector(header)
@@ -466,6 +480,7 @@ class Copyset:
             # The service has set the range of a DELETE to the whole chunk.
             self.allocations.mark_restored(meta.chunk, meta.offset, meta.length)
         if op == commands.WRITE:
+            # If the entry has checksums here, its data was written to the chunk file when it was appended.
             if self.payloads.placed and (checksums := self.payloads.checksums(meta.chunk, index, term)):
                 self._apply_external(meta, checksums)
                 self.payloads.on_applied(meta.chunk, index, term)
@@ -481,6 +496,7 @@ class Copyset:
                 self._unwritten.append(_AcceptedWrite(meta.chunk, meta.volume, meta.sn, meta.offset, payload))
             return None
         self.flush_applied()
+        # The remaining commands change the file at once, which is why the queued writes had to go first.
         if op == commands.INCOMPLETE_WRITE:
             self._apply_incomplete(meta, commands.parse_missing_blocks(header), payload)
             return None
@@ -735,6 +751,7 @@ class Copyset:
             self._meta_corrupt = False
             self.chunks.on_checkpoint()
             self.payloads.on_checkpoint(meta.index)
+            # Only a file that the durable checkpoint no longer lists may be freed.
             emptied = self._still_empty() - set(meta.chunks)
             self.chunks.delete(emptied)
             self.changes.remove(emptied)

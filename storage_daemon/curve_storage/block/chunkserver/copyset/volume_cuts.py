@@ -1,4 +1,10 @@
-"""Track a volume's sequence number and snapshots in one copyset. This is replicated state, and performs no I/O."""
+"""Track a volume's sequence number and snapshots in one copyset. This is replicated state, and performs no I/O.
+
+Every write carries the volume's snapshot sequence number, `sn`. A snapshot is identified by a number too, and contains
+the writes whose `sn` is at most that number. The MDS takes it by sending a *cut* with a higher `sn` to each copyset of
+the volume, which from then on refuses writes with a lower one. The cut does not reach all copysets at once, so a writer
+may bring the new number to this copyset before the MDS does.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +60,7 @@ class VolumeCuts(msgspec.Struct):
 
     def cut(self, request: CutRequest) -> FailedPrecondition | None:
         """Adopt the sequence number and snapshot list of a newer CUT command, or return the error if it is refused."""
+        # A listed snapshot that the MDS has not confirmed before is new. Other cuts only delete snapshots.
         is_taking = any(snapshot >= self.confirmed_sn for snapshot in request.live)
         # A write with the new number may have been acknowledged already, which is what a hold must prevent.
         if is_taking and (request.sn < self.sn or (request.hold_ms and request.sn == self.sn)):
@@ -67,9 +74,11 @@ class VolumeCuts(msgspec.Struct):
         listed = {snapshot for snapshot in request.live if snapshot in known or snapshot >= self.confirmed_sn}
         self.sn = max(self.sn, request.sn)
         self.confirmed_sn = max(self.confirmed_sn, request.sn)
+        # Provisional snapshots that this cut does not cover yet are kept.
         self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
         self.version = request.version
         self.hold_ms = request.hold_ms
+        # Only the first cut that makes a number final leaves its stamp.
         if not self.stamp_of(self.sn - 1):
             self.stamps = [*self.stamps, (self.sn, request.stamp)]
         return None

@@ -2,6 +2,10 @@
 
 The table is part of a copyset's replicated state. Every decision depends only on applied commands, so all replicas
 decide alike. `client.sequence` describes the client's side.
+
+A writer is identified by an (epoch, generation) pair, and a greater pair fences all lesser ones. The epoch rises when
+the volume is attached to another node, and the generation each time that it is opened for writing within an epoch. A
+writer numbers its requests to each copyset, and a retry keeps its number.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ _MAX_EXPIRED_PER_COMMAND: Final = 64
 MAX_WINDOW: Final = 1 << 18
 """How many unacknowledged requests a writer may have. The service rejects requests beyond that."""
 _PRUNE_FROM: Final = 128
+"""How many applied sequence numbers a writer may accumulate before those below its low-water mark are dropped."""
 
 WritePosition = tuple[int, int, int]
 """The epoch, generation and sequence number of a mutation."""
@@ -120,6 +125,7 @@ class WriterTable:
             return WriteAdmission.FENCED
         writer = self._writers.get(volume)
         if writer is None or epoch > writer.epoch or (epoch == writer.epoch and generation > writer.generation):
+            # A newer writer replaces the previous one, and starts its own numbering.
             writer = self._writers[volume] = Writer(epoch, generation, low)
             self._fences[volume] = epoch
         elif epoch < writer.epoch or generation < writer.generation:

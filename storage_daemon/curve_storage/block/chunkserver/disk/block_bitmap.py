@@ -18,6 +18,7 @@ _ALL: Final = frozenset(range(_BLOCKS))
 
 def pack(blocks: Set[int]) -> bytes:
     """Encode a set of a chunk's block numbers as a bitmap, in which block `b` is bit `b & 7` of byte `b >> 3`."""
+    # Start from all zeros or all ones, whichever leaves fewer bits to flip.
     is_sparse = 2 * len(blocks) <= _BLOCKS
     bitmap = bytearray(_BLOCKS // 8) if is_sparse else bytearray(b"\xff" * (_BLOCKS // 8))
     for block in blocks if is_sparse else _ALL - blocks:
@@ -44,7 +45,7 @@ def block_runs(blocks: Iterable[int], max_blocks: int) -> list[tuple[int, int]]:
 
 def mask_of(offset: int, length: int) -> int:
     """Return an integer (a mask) with one bit set for each block of a block-aligned byte range in a chunk."""
-    return ((1 << length // BLOCK_SIZE) - 1) << offset // BLOCK_SIZE
+    return ((1 << (length // BLOCK_SIZE)) - 1) << (offset // BLOCK_SIZE)
 
 
 def extents(mask: int) -> list[tuple[int, int]]:
@@ -52,9 +53,11 @@ def extents(mask: int) -> list[tuple[int, int]]:
     found = []
     first = 0
     while mask:
+        # Skip the clear bits at the low end. `mask & -mask` is the lowest set bit.
         skipped = (mask & -mask).bit_length() - 1
         mask >>= skipped
-        count = (~mask & mask + 1).bit_length() - 1
+        # Count the set bits that follow. `~mask & (mask + 1)` is the lowest clear bit.
+        count = (~mask & (mask + 1)).bit_length() - 1
         mask >>= count
         found.append(((first + skipped) * BLOCK_SIZE, count * BLOCK_SIZE))
         first += skipped + count
@@ -65,7 +68,7 @@ def lowest(mask: int, count: int) -> int:
     """Return a block mask with only the lowest `count` set bits of `mask`."""
     rest = mask
     for _ in range(count):
-        rest &= rest - 1
+        rest &= rest - 1  # This clears the lowest set bit.
     return mask ^ rest
 
 

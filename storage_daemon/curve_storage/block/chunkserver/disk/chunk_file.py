@@ -46,7 +46,7 @@ FILE_SIZE: Final = DATA_START + CHUNK_SIZE
 
 MAGIC: Final = b"CURVECHK"
 VERSION: Final = 1
-_HEADER: Final = Struct("<8sHHIQQQQ")
+_HEADER: Final = Struct("<8sHHIQQQQ")  # magic, version, reserved, block count, group, chunk, volume, sn
 _BITMAP_SIZE: Final = BLOCKS // 8
 _CRC: Final = Struct("<I")
 _CRC_AT: Final = _HEADER.size + _BITMAP_SIZE
@@ -54,12 +54,14 @@ _PADDING: Final = bytes(HEADER_SIZE - _CRC_AT - _CRC.size)
 _BLANK_TABLE: Final = bytes(TABLE_SIZE)
 _BLANK_BITMAP: Final = bytes(_BITMAP_SIZE)
 _IS_SET: Final = b"\0" + b"\1" * 255
+"""A table for `bytes.translate` that maps every byte except 0 to 1."""
 _BITS: Final = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
 """Expands each possible byte of the bitmap to one byte per block."""
 _FULL: Final = b"\1" * BLOCKS
 _FULL_BITMAP: Final = b"\xff" * _BITMAP_SIZE
 ZERO_BLOCK: Final = bytes(BLOCK_SIZE)
 _SHIFT: Final = BLOCK_SIZE.bit_length() - 1
+"""Shifting a number of bytes right by this many bits gives a number of blocks."""
 MAX_WRITE_PIECE: Final = 128 * KiB
 """The maximum length of one write to the page cache, in bytes.
 
@@ -71,6 +73,7 @@ _MIN_POOLED_LENGTH: Final = 64 * KiB
 
 _buffers: Final = BufferPool()
 _HAS_RW_FLAGS: Final = syscalls.HAS_RW_FLAGS
+# The flag that makes a read fail instead of waiting for the disk, or 0 if the file system lacks it.
 _nowait = syscalls.RWF_NOWAIT
 
 
@@ -171,7 +174,9 @@ class ChunkFile:
         raw += bytes(DATA_START - len(raw))
         self._raw_table[:] = raw[HEADER_SIZE:]
         if _is_header_intact(raw, group, chunk):
-            self.volume, self.sn = _HEADER.unpack_from(raw)[6:8]
+            _magic, _version, _reserved, _blocks, _group, _chunk, volume, sn = _HEADER.unpack_from(raw)
+            self.volume = volume
+            self.sn = sn
             self._bitmap[:] = raw[_HEADER.size : _CRC_AT]
             self.bad.update(self._inconsistent_blocks())
         elif self._raw_table != _BLANK_TABLE or raw.count(0, 0, HEADER_SIZE) < HEADER_SIZE - 1:
@@ -186,6 +191,7 @@ class ChunkFile:
     def _with_checksum(self) -> bytes:
         """Return one byte per block, which is 1 if the block has a checksum and 0 otherwise."""
         raw = bytes(self._raw_table)
+        # OR the four bytes of every entry together. Large integers do that for all blocks at once.
         found = 0
         for part in range(4):
             found |= int.from_bytes(raw[part::4], "little")
@@ -203,6 +209,7 @@ class ChunkFile:
         return [block for block in range(BLOCKS) if bits[block] != entries[block]]
 
     def _set_bad(self, block: int) -> None:
+        """Record a bad block in the file's format: its bit is set, but it has no checksum."""
         self.table[block] = 0
         self._bitmap[block >> 3] |= 1 << (block & 7)
 
@@ -236,6 +243,7 @@ class ChunkFile:
             self.mark_bad(range(block, block + (length >> _SHIFT)))
             return False
         if length == BLOCK_SIZE:
+            # This is `set_checksums` for a single block, the most common case.
             self.table[block] = crc32c(payload) or 1
             self._bitmap[block >> 3] |= 1 << (block & 7)
             self.bad.discard(block)
@@ -409,6 +417,7 @@ class ChunkFile:
     def written_runs(self, max_blocks: int) -> list[tuple[int, int]]:
         """Return the (first block, count) runs of blocks that have a checksum, each at most `max_blocks` long."""
         runs = []
+        # The extra zero ends the last run.
         entries = self._with_checksum() + b"\0"
         end = 0
         while (first := entries.find(1, end)) >= 0:

@@ -17,11 +17,13 @@ from curve_storage.units import BLOCK_SIZE
 def _tables() -> list[list[int]]:
     """Build the four lookup tables that advance a checksum over one block of zeros."""
     zeros = bytes(BLOCK_SIZE)
+    # `unit[bit]` is S of a checksum with only that bit set. S of any other value is the XOR of those of its bits.
     unit = [crc32c(zeros, 1 << bit) ^ crc32c(zeros) for bit in range(32)]
     tables = []
     for byte in range(4):
         table = [0]
         for bit in range(8):
+            # Doubling the table adds the byte values that have this bit set.
             table += [value ^ unit[8 * byte + bit] for value in table]
         tables.append(table)
     return tables

@@ -120,6 +120,7 @@ class ChunkPool:
         """The number of files by which the pool is smaller because layers use their space."""
         # The bytes that layers may grow by before the file system's free space is checked again.
         self._layer_credit = 0
+        # The names of the files in each of the pool's directories.
         self._new: deque[str] = deque()
         self._clean: deque[str] = deque()
         self._ready: deque[str] = deque()
@@ -130,6 +131,7 @@ class ChunkPool:
         # All existing files, whether in the pool or in use.
         self._total = 0
         self._numbers = itertools.count(1)
+        # Why preallocation has stopped short of the target, and the monotonic time at which it is tried again.
         self._message = ""
         self._retry_at = 0.0
         self._wake = threading.Event()
@@ -154,10 +156,12 @@ class ChunkPool:
 
     @property
     def _target(self) -> int:
+        """The number of chunk files that should exist now."""
         return self._size - self.layer_share
 
     @property
     def _reserve(self) -> int:
+        """The number of free files that only writes which are already committed may take."""
         return self._config.reserve if self._config.reserve is not None else min(16, self._size // 16)
 
     # ---- Lifecycle and status
@@ -174,6 +178,7 @@ class ChunkPool:
             for entry in sorted(os.listdir(directory)):
                 highest = max(highest, int(entry) if entry.isdigit() else 0)
                 if name == "ready":
+                    # The file may have stray pages. The pass over `dirty`, which comes last, then queues it.
                     self._to_dirty(directory / entry, entry)
                 else:
                     queue.append(entry)
@@ -191,6 +196,7 @@ class ChunkPool:
             self._resolve_percentage(self._config.size)
 
     def _resolve_percentage(self, setting: str) -> None:
+        """Set the pool's size from the stored result for `setting`, or calculate it if that is missing or outdated."""
         size = pool_size.load(self._root)
         if size is None or pool_size.is_outdated(self._root, size, setting):
             log_bytes = self._log_size - self._log_growth() + self._log_space
@@ -484,6 +490,7 @@ class ChunkPool:
         """
         self._adjust_log_space()
         return (
+            # Cleaning can take minutes, so first keep half of the ready files in stock for new writes.
             (self.is_recycling and self._stage_one(self._config.ready // 2))
             or self._clean_batch()
             or self.released.recycle_batch()
@@ -501,6 +508,7 @@ class ChunkPool:
         return bool(self._dirty or self.released)
 
     def _clean_batch(self, limit: int = 32) -> bool:
+        """Zero the headers and checksum tables of up to `limit` dirty files. Return False if there were none."""
         batch: list[str] = []
         with suppress(IndexError):
             while len(batch) < limit:
@@ -606,6 +614,7 @@ class ChunkPool:
         return True
 
     def _store_size(self) -> None:
+        """Save a newly calculated size, which is final now that preallocation has finished."""
         if self._provisional is not None:
             pool_size.store(self._root, replace(self._provisional, files=self._size))
             self._provisional = None

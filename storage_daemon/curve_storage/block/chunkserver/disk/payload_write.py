@@ -74,11 +74,13 @@ class ChunkPayloadWrite:
             raise data_lost(error, self.file) from error
 
     def _write_directly(self) -> bool:
+        """Try to write with O_DIRECT. Return False if the caller must write through the page cache instead."""
         if self._direct is None:
             return False
         try:
             return os.pwrite(self._direct.fd, self._data, self._position) == len(self._data)
         except OSError as error:
+            # EINVAL means that the buffer is not aligned as O_DIRECT requires.
             if error.errno != errno.EINVAL:
                 raise
             return False

@@ -95,6 +95,7 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     """
     disk = os.statvfs(root)
     free = disk.f_bavail * disk.f_frsize
+    # `own` is the space of the pool's chunk files, and `foreign` that of everything but them and the WAL.
     own = max(files, before.files if before else 0) * FILE_SIZE
     foreign = (disk.f_blocks - disk.f_bfree) * disk.f_frsize - own - log_bytes
     total = disk.f_blocks * disk.f_frsize
@@ -108,6 +109,7 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     if shared:
         log_growth = max(0, log_size - log_bytes)
         size = min(size, own + max(0, spare_bytes(root) - log_growth))
+    # Only a change of the setting may take away capacity that the pool has already.
     if before is None or before.setting == setting:
         size = max(size, own)
     if size // FILE_SIZE < MIN_FILES:

@@ -32,6 +32,7 @@ class ReleasedFiles:
         self._wake = wake
         # The worker holds the lock for only one rename at a time, so the event loop never waits long.
         self._lock = threading.Lock()
+        # The inner dictionaries, and `_directories`, serve as ordered sets.
         self._files: dict[Path, dict[str, None]] = {}
         self._directories: dict[Path, None] = {}
         self._listed: list[str] | None = None
@@ -94,6 +95,7 @@ class ReleasedFiles:
                 directory, names = next(iter(self._files.items()))
                 self._move(directory, names, next(iter(names)))
         else:
+            # The individual files have used up the limit, so the directories wait for the next call.
             return True
         if self._directories:
             self._empty(next(iter(self._directories)), limit)
@@ -107,6 +109,7 @@ class ReleasedFiles:
             del self._files[directory]
 
     def _empty(self, directory: Path, limit: int) -> None:
+        """Recycle or delete up to `limit` entries of the first queued directory, and remove it once it is empty."""
         if self._listed is None:
             self._listed = os.listdir(directory) if directory.exists() else []
         for _ in range(min(limit, len(self._listed))):

@@ -1,4 +1,10 @@
-"""Read a view of a chunk from the files that hold its blocks, verifying every block."""
+"""Read a view of a chunk from the files that hold its blocks, verifying every block.
+
+A chunk with snapshots is stored in several files, its *layers*. A *view* is a snapshot's number, or PRESENT for the
+current contents. A *mask* is a set of blocks as an integer, and the *places* of a read are the (file, mask) pairs that
+say which blocks come from which file. See `copyset.layer_stack`. Blocks move between files in the background, when the
+layers of a deleted snapshot are merged.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +40,10 @@ def read_view_into(copyset: Copyset, chunk: int, volume: int, view: int, offset:
     Return False if that is not possible, in which case the caller must use `read_view`. May raise DiskFailed and the
     errors of `locate`.
     """
+    # A repair may have fetched blocks that are newer than the layer table. Only `read_view` can wait for that.
     if copyset.fetches != copyset.confirmed_fetches:
         return False
+    # `zeros` ends up with the blocks that no file holds.
     zeros = blocks = mask_of(offset, len(target))
     for file, mask in locate(copyset, chunk, volume, view, blocks):
         if mask == blocks:

@@ -142,6 +142,7 @@ class Repairer:
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
+        # Remember both values, to find out after the fetch whether its result may be outdated.
         (since,) = copyset.chunks.unchanged_since_indexes([chunk])
         replacements = copyset.chunks.replacements
         try:
@@ -179,6 +180,7 @@ class Repairer:
         learner may lag, however, since the log or a Raft snapshot will bring it the rest. At least two other members
         are required, so that the data never has a single copy.
         """
+        # Ask for one byte range in each 1 MiB window, from the first to the last of the blocks in it.
         windows: dict[int, list[int]] = {}
         for block in blocks:
             windows.setdefault(block // MAX_FETCH_BLOCKS, []).append(block)
@@ -254,6 +256,7 @@ class Repairer:
                     reasons[member_id] = error.what
                     any_unavailable = True
                     self._failure_rank[member_id] = 1 + max(self._failure_rank.values(), default=0)
+            # Stop if every member has answered, or after the second round if the caller does not want to wait.
             if not any_unavailable or (any_corrupt and attempt and not wait_for_peers):
                 break
             if attempt < _MAX_ATTEMPTS - 1:

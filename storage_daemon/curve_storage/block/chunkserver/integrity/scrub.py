@@ -75,6 +75,7 @@ class Scrubber:
         self._clock = clock
         self._sleep = sleep
         self._small_files = small_files
+        # The monotonic time before which the repair of each (Raft group, chunk) is not attempted again.
         self._retry_at: dict[tuple[int, int], float] = {}
         # Also cover the slots that passed while this process was restarting.
         self._started = self._slot(min(_RESTART_LOOKBACK, config.interval / 20))
@@ -114,11 +115,13 @@ class Scrubber:
         self._prune_state()
 
     def _is_up_to_date(self, copyset: Copyset, slot: int) -> bool:
+        """Return whether a copyset has no missing chunks, and no chunks that may have become due in `slot`."""
         return not copyset.chunks.missing_chunks and (
             not self._config.enabled or self._verified_slot.get(copyset.group) == slot
         )
 
     def _prune_state(self) -> None:
+        """Forget what concerns removed copysets, and the retry times that have passed."""
         alive = {0, *self._copysets.by_group}
         for group in self._verified_slot.keys() - alive:
             del self._verified_slot[group]
@@ -154,6 +157,7 @@ class Scrubber:
                 break
             if now >= self._retry_at.get((copyset.group, chunk_id), 0.0):
                 self._retry_at[copyset.group, chunk_id] = now + _REPAIR_RETRY_SECONDS
+                # A repair that fails again confirms the damage. If none does, the blocks were overwritten or deleted.
                 if chunk_id in damaged:
                     damaged[chunk_id].is_confirmed = False
                 await self.scrub_chunk(copyset, chunk_id)
@@ -183,7 +187,10 @@ class Scrubber:
         since = min(self._verified_slot.get(group, self._started), slot)
         due = []
         for chunk in chunks:
+            # The multipliers are arbitrary, and scatter consecutive IDs over the slots.
             chunk_slot = (group * 31 + chunk) * 389 % _SLOTS
+            # Slot numbers keep growing, so the chunk's turn comes at `chunk_slot` plus any multiple of _SLOTS. This
+            # tests whether such a number lies after `since` and no later than `slot`.
             if (slot - chunk_slot) // _SLOTS > (since - chunk_slot) // _SLOTS:
                 due.append(chunk)
         return due

@@ -2,6 +2,10 @@
 
 Data comes from the page cache if possible, from the disk in a thread otherwise, and from another replica if a block is
 bad.
+
+A *bad* block fails its checksum or is absent on this replica. Two further cases arise only after the disk was full. A
+*missing* chunk has no local file, so its data comes from peers. *Deferred writes* are committed but still in memory, so
+they are laid over whatever the file or the peers return.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, read_blocking_into, read_buffer
-from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
+from curve_storage.block.chunkserver.integrity.repair import MAX_FETCH_BLOCKS, FetchRequest, Repairer
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
 from curve_storage.units import BLOCK_SIZE
@@ -43,6 +47,7 @@ def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Bu
             return None
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
     data = chunk.read_cached(offset, length)
+    # `verify` returns the blocks that fail.
     if data is None or chunk.verify(offset, data):
         return None
     return data
@@ -86,10 +91,12 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
             await repairer.repair(copyset, chunk_id, bad)
             continue
         chunk = await _open_or_fetch(copyset, chunk_id, repairer, offset, length)
+        # There is no space for a file, so this is the data itself, from a peer.
         if not isinstance(chunk, ChunkFile):
             return chunk
         data, bad = await read_checked(copyset, chunk, offset, length)
         if data is None:
+            # The file was closed or replaced during the read.
             continue
         if not bad:
             return data
@@ -170,6 +177,8 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
             f"cannot supply data for a repair: blocks {unknown[:8]} are bad on this replica too", where=where
         )
     entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
+    # For each block with deferred changes, find out whether the last one is a write and not a discard. The file's
+    # checksums for those blocks are outdated.
     written = {
         block: change.data is not None
         for change in copyset.deferred.changes_of(request.chunk)
@@ -204,8 +213,8 @@ async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length:
     parts = bytearray()
     first = offset // BLOCK_SIZE
     count = length // BLOCK_SIZE
-    for block in range(first, first + count, 256):
-        window = min(256, first + count - block)
+    for block in range(first, first + count, MAX_FETCH_BLOCKS):
+        window = min(MAX_FETCH_BLOCKS, first + count - block)
         try:
             _, data = await repairer.fetch(copyset, chunk_id, block, window)
             parts += data

@@ -2,6 +2,10 @@
 
 The leader reads and verifies up to 1 MiB at a time and proposes it in a MOVE command, which replicas apply like a
 write. All progress is replicated state, so the work continues under any leader and after any crash.
+
+A *layer* is a file with the blocks of a chunk that were written after a snapshot (see `copyset.layer_stack`). Merging
+moves them into the file below once that snapshot is deleted. Flattening copies the blocks that a clone still reads from
+its source. Sets of blocks are masks: integers in which bit `b` stands for block `b`.
 """
 
 from __future__ import annotations
@@ -56,10 +60,12 @@ async def read_move(
     if data:
         check_space(copyset, move.target)
     payload = await read_places(copyset, [(file, mask & data) for file, mask in places], data, repairer)
-    return move._replace(blocks=move.blocks & ~allocated | data, data=data), payload
+    # Blocks without data need no payload, so they all move at once. Those with data beyond `max_blocks` stay behind.
+    return move._replace(blocks=(move.blocks & ~allocated) | data, data=data), payload
 
 
 def _sources(copyset: Copyset, move: Move) -> list[tuple[int, int]]:
+    """Return the (file, mask) pairs from which a move's data is read: one layer, or the files of a clone's source."""
     if move.source:
         return [(move.source, move.data)]
     origin = copyset.layers.stacks[move.chunk].origin
@@ -88,6 +94,7 @@ class Compactor:
         self._check_space = check_space
         self._clock = clock
         self._bandwidth = bandwidth
+        # The monotonic time until which each (Raft group, chunk) with unrepairable blocks is skipped.
         self._retry_at: dict[tuple[int, int], float] = {}
 
     async def run(self) -> None:
@@ -132,6 +139,7 @@ class Compactor:
         return False
 
     async def _compact_chunk(self, copyset: Copyset, chunk: int, term: int) -> bool:
+        """Propose moves for a chunk until none is left, within the bandwidth. Return whether there were any."""
         moved = False
         while (move := copyset.layers.next_move(chunk)) is not None:
             started = self._clock.monotonic()

@@ -1,5 +1,7 @@
 """Drain the deferred writes of copysets whose disk was full.
 
+A *deferred write* is a committed write that a replica keeps in memory, because its disk has no space for it.
+
 Every second, the drainer retries the deferred writes. If there is still no space, it checks whether all other replicas
 hold the data, and drops the local copy if they do. A disk that is fuller than its peers thus keeps running without the
 contents of some chunks. If all disks are full, no replica can prove that it holds the data, and the copyset waits.

@@ -64,10 +64,13 @@ class OfflineMembers:
         if not files or notice & _FORMATTING:
             return PLENTY
         chunk_count = sum(one.footprint for one in self._copysets.values() if member_id in one.membership.members)
-        if self._baselines.get(member_id, (0, 0))[0] != notice:
-            self._baselines[member_id] = (notice, chunk_count)
+        baseline_notice, baseline_count = self._baselines.get(member_id, (0, 0))
+        if baseline_notice != notice:
+            baseline_count = chunk_count
+            self._baselines[member_id] = (notice, baseline_count)
         # Deletions free no space on the member until it has applied them, so they never raise the estimate.
-        return min(PLENTY, max(0, files - 1 - max(0, chunk_count - self._baselines[member_id][1])))
+        created_since = max(0, chunk_count - baseline_count)
+        return min(PLENTY, max(0, files - 1 - created_since))
 
     def prune_online(self) -> None:
         """Forget the free-space estimates of members that are back online, so that the next outage starts afresh."""
@@ -121,7 +124,7 @@ class SpaceNotices:
         available = self._pool.available
         if available >= PLENTY:
             return 0
-        return 1 + max(0, available) | (_FORMATTING if self._pool.formatting else 0)
+        return (1 + max(0, available)) | (_FORMATTING if self._pool.formatting else 0)
 
     def _is_backlogged(self) -> bool:
         return sum(copyset.deferred.size for copyset in self._with_deferred_writes) > _MAX_DEFERRED_BYTES
@@ -144,6 +147,7 @@ class SpaceNotices:
             notice = self._notices.get(member_id, 0)
             if notice & _BACKLOGGED:
                 chunks = set(chunks)
+                # The list makes `has_file` start its background query for every chunk, even after a miss.
                 if notice != _EXISTING_FILES_ONLY or not all(
                     [self._peer_chunks.has_file(member_id, copyset, chunk) for chunk in chunks]
                 ):
@@ -178,6 +182,7 @@ class SpaceNotices:
         if self._notices or self._offline.notices:
             for member_id in copyset.membership.members:
                 files = self._notices.get(member_id, 0) & _FILE_COUNT_MASK
+                # A count of 0 means plenty, and any other is one more than the number of free files.
                 if files and files <= capacity:
                     capacity = files - 1
                 if member_id in self._offline.notices:

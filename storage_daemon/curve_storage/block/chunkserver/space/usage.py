@@ -1,4 +1,8 @@
-"""Measure the space that each volume takes in a copyset. This reads only tables in memory."""
+"""Measure the space that each volume takes in a copyset. This reads only tables in memory.
+
+`wire.snapshots.VolumeUsage` defines the figures. A chunk with snapshots is stored in its ordinary file, the *base*, and
+in sparse *layer* files with the blocks that were written after each snapshot (see `copyset.layer_stack`).
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
         if layer.birth > last_snapshot:
             unshared += size
     usage.unshared += unshared
+    # This estimate of the CPU time only decides when `measure` pauses.
     work = 4 + len(stack.layers) // 3
     # Without snapshots, all layers would be merged into the base.
     if base and stack.origin is None and stack.layers and stack.layers[-1].data:
