@@ -15,4 +15,7 @@ Two terms are easily confused. A checkpoint makes a state machine durable on the
 be discarded. A snapshot is the state that a leader streams to a member whose missing entries have been discarded.
 
 "Dissertation" in these packages refers to Diego Ongaro, "Consensus: Bridging Theory and Practice" (2014).
+
+A *member* is a server's replica in one group, and is identified by the server's ID. An *external* entry is one whose
+payload the state machine has stored itself. A *stamp* is the leader's send time, which every reply echoes.
 """

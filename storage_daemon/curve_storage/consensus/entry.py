@@ -13,11 +13,12 @@ from crc32c import crc32c
 from curve_storage.consensus.api import Buffer, Membership
 from curve_storage.errors import Corruption, NewerVersion
 
+# The kinds of entries: a command of the state machine, a new leader's first entry, and a membership.
 COMMAND: Final = 0
 NOOP: Final = 1
 CONFIG: Final = 2
 
-_MEMBERSHIP: Final = Struct("<QHHH")
+_MEMBERSHIP: Final = Struct("<QHHH")  # The epoch, and the numbers of voters, outgoing voters and learners.
 _MEMBERSHIP_VERSION: Final = 1
 
 
@@ -73,6 +74,7 @@ class TermRun(NamedTuple):
 
 
 def pack_membership(membership: Membership) -> bytes:
+    """Encode a membership as the format version (u8), the fields of `_MEMBERSHIP`, and all member IDs (u64)."""
     member_ids = (*membership.voters, *membership.outgoing, *membership.learners)
     head = _MEMBERSHIP.pack(
         membership.epoch, len(membership.voters), len(membership.outgoing), len(membership.learners)

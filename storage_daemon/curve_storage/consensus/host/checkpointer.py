@@ -1,4 +1,9 @@
-"""Schedule state machine checkpoints, which allow write-ahead log (WAL) segments to be reclaimed."""
+"""Schedule state machine checkpoints, which allow write-ahead log (WAL) segments to be reclaimed.
+
+A checkpoint syncs a group's state to its own files, after which the group no longer needs its older entries. All groups
+share the WAL, so a single group without a recent checkpoint can keep it full. The WAL is then *stalled*, and all writes
+wait. Entries that even a checkpoint cannot release are left to the `Relocator`.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ class Checkpointer:
         self._host = host
         self._segments = segments
         self._relocation = Relocator(host, segments)
+        # The task that runs the due checkpoints one after another, and the separate task of a slow one.
         self._task: asyncio.Task[None] | None = None
         self._slow: asyncio.Task[None] | None = None
         self._slow_group: Group | None = None
@@ -67,6 +73,7 @@ class Checkpointer:
         return self._slow is not None and not self._slow.done() and self._is_slow(group)
 
     async def _run(self, due: list[Group]) -> None:
+        """Checkpoint the groups in `due`, reclaim segments, and relocate entries if that has not freed enough."""
         for group in due:
             if not self._is_slow(group):
                 await self.checkpoint(group)
@@ -111,6 +118,7 @@ class Checkpointer:
             index = await host.disk_watchdog.track_maintenance(group.machine.checkpoint())
         except StoreReadOnly as error:
             log.warning("skipping a checkpoint because the store is read-only", group=group.id, error=str(error))
+            # `_due` skips a group without applied bytes, and this one must be tried again.
             group.applied_bytes = 1
             return
         except CurveError as error:
@@ -136,6 +144,7 @@ class Checkpointer:
         return bool(files)
 
     def _report_full_wal(self) -> None:
+        """Update the metrics about a full WAL, and log when it fills up, recovers or is blocked by another group."""
         engine = self._host.engine
         metrics = self._host.metrics
         stalled = engine.log.stalled

@@ -25,8 +25,11 @@ from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
 _VERSION: Final = 1
+# version, notice, number of messages, source, destination, incarnation
 _BATCH: Final = Struct("<HHIQQQ")
+# kind, reject, reserved, number of entries, group, term, index, log term, commit, stamp, hint
 _MESSAGE: Final = Struct("<BBHIQQQQQQQ")
+# term, length of the payload, CRC32C, length of the header, kind. The index follows from that of the message.
 _ENTRY: Final = Struct("<QIIIB3x")
 _MAX_META: Final = 2 * MiB
 _LARGE_FRAME: Final = 32 * KiB
@@ -154,10 +157,12 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     """
     messages: list[Message] = []
     length = len(payload)
+    # In a large frame, copy each payload that is below 16 KiB or an eighth of the frame.
     copy_below = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
     try:
         batch: _BatchFields = _unpack_batch(meta)
         _, _, count, source, destination, _ = batch
+        # `offset` is the position in `meta`, and `taken` the position in `payload`.
         offset = _BATCH_SIZE
         taken = 0
         for _ in range(count):
@@ -186,6 +191,7 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                             "(checksum mismatch)",
                             todo="Check the network and the memory of both machines",
                         )
+                    # Only kinds other than COMMAND, which is 0, need the check.
                     if entry_kind and known:
                         known = _is_known_entry(group, entry_kind, header)
                     if known:

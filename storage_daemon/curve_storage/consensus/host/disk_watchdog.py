@@ -62,5 +62,6 @@ class DiskWatchdog:
         if self._batch:
             since = min(since, self._batch_began)
         elif self._maintenance and self._stalled():
+            # Maintenance counts only from the start of the last batch, because writes did not wait for it before.
             since = min(since, max(self._batch_began, self._maintenance[0]))
         return now - since

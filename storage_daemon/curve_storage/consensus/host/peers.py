@@ -110,6 +110,7 @@ class Peers:
         return True
 
     def tick(self, now: float) -> None:
+        """Report the peers from which no frame has arrived for too long, and retire their status words."""
         for peer in self.known.values():
             if now - peer.last_seen > self._peer_timeout:
                 peer.timed_out = True
@@ -124,6 +125,7 @@ class Peers:
         soonest = now + self._keepalive_interval
         for peer in self.known.values():
             if peer.lost_ticks and peer.connected:
+                # The connection has just gone down, and `update_connection` needs a second tick to confirm that.
                 return now
             soonest = min(soonest, peer.sent + self._keepalive_interval)
             if not peer.timed_out:

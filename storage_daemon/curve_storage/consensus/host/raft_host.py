@@ -5,6 +5,10 @@ sends one frame to each peer, and submits one write-ahead log (WAL) batch. The n
 synced. Frames are sent before the local write, so that all members write in parallel (dissertation §10.2.1).
 
 Nothing polls. The only timer is set for the next election, heartbeat, keepalive or maintenance run.
+
+To *flush* is to let the engine process all pending input (see `multiraft.engine`); it does not mean a disk sync. The
+*backlog* is the set of groups that had more committed entries than one flush may apply. The WAL is *stalled* while it
+is full. `consensus.api.ConsensusHost` documents the public methods.
 """
 
 from __future__ import annotations
@@ -120,6 +124,7 @@ class RaftHost:
         self._rng = rng
         self._on_fatal = on_fatal
         self._running = False
+        # Whether the engine has new input, and whether `_run_queued_flush` is scheduled on the event loop.
         self._flush_due = False
         self._flush_queued = False
         self.syncing = False
@@ -283,6 +288,7 @@ class RaftHost:
             self._submit()
 
     def _submit(self) -> None:
+        """Start writing the records that have accumulated, if any. No other batch may be in progress."""
         engine = self.engine
         if engine.log.stalled:
             engine.log.resume()
@@ -293,6 +299,7 @@ class RaftHost:
             self._sync.submit(batch)
 
     def _batch_done(self, batch: WalBatch, error: CurveError | None, seconds: float) -> None:
+        """Handle the end of a WAL write, which lets the groups acknowledge, commit and apply its entries."""
         self.syncing = False
         self.disk_watchdog.on_batch_end()
         if self.fatal_error is not None:
@@ -333,6 +340,7 @@ class RaftHost:
                 self.metrics.counted_unsent += 1
 
     def _on_batch(self, request: Request) -> None:
+        """Pass the messages of a peer's RAFT_BATCH frame to the engine."""
         if not self._running:
             return
         head = decode_header(request.meta)
@@ -363,6 +371,7 @@ class RaftHost:
     # --- time --------------------------------------------------------------------------------------------------------
 
     def _on_tick(self, now: float) -> None:
+        """Check the liveness of peers, run the Raft timers, send keepalives, and run maintenance if it is due."""
         engine = self.engine
         peers = self._peers
         if self._peers_changed:
@@ -389,11 +398,13 @@ class RaftHost:
             self._run_maintenance(now)
 
     def _next_maintenance_at(self, idle: float = _MAINTENANCE_INTERVAL_SECONDS) -> float:
+        """Return when maintenance is due: after one tick if the WAL is full, and after `idle` seconds at most."""
         if self.engine.log.stalled:
             return self._last_maintenance_at + self.config.tick
-        return self._last_maintenance_at + (
-            _BUSY_MAINTENANCE_INTERVAL_SECONDS if self.metrics.counted_log_bytes else idle
-        )
+        # Each maintenance run resets this counter, so it shows whether the WAL has been written since.
+        if self.metrics.counted_log_bytes:
+            return self._last_maintenance_at + _BUSY_MAINTENANCE_INTERVAL_SECONDS
+        return self._last_maintenance_at + idle
 
     def _due(self, now: float) -> float:
         # When idle, let maintenance be up to twice as late: it then runs during a wakeup for keepalives and needs no
@@ -416,6 +427,7 @@ class RaftHost:
     # --- EngineListener ----------------------------------------------------------------------------------------------
 
     def done(self, token: PendingRequest, result: Any, error: CurveError | None = None) -> None:
+        # Only proposals count against the limits. The size of a read is 0.
         if token.size:
             self._inflight_requests -= 1
             self._inflight_bytes -= token.size
@@ -485,6 +497,7 @@ class RaftHost:
             or self._inflight_bytes + size > self.config.max_queued_bytes
             # While the WAL is full, admit one proposal per group, so that its leader can detect a hung disk.
             or (engine.log.stalled and replica.waiting_bytes > 0)
+            # Keep a group's uncommitted entries small enough to be relocated, or they could fill the WAL.
             or replica.waiting_bytes > engine.log.max_entry
         ):
             raise self._overloaded_error()

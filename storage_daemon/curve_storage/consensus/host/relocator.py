@@ -6,6 +6,9 @@ all groups share.
 
 Small amounts are relocated in a single batch. Large amounts are copied over many batches, but only if the WAL is
 nearly full and at least twice the copied size is freed.
+
+A *blocker* is a group that needs one of the oldest segments. The entries that are kept for the receiver of a snapshot
+are *pinned*. Dropping the pin is the last resort, because that member then needs another snapshot.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from curve_storage.units import MiB
 log = logs.get("consensus.relocation")
 _MAX_STEP_BYTES: Final = MiB
 """Maximum bytes to read on the event loop, or to copy in one step of a multi-batch relocation."""
+_UNLIMITED_BYTES: Final = 1 << 62
 _MAX_ATTEMPTS: Final = 5
 _RETRY_DELAY_SECONDS: Final = 0.01
 
@@ -40,8 +44,11 @@ class Relocator:
     @property
     def due(self) -> bool:
         """Whether relocation should run, because local Raft groups still need at least half of the WAL's capacity."""
-        wal = self._host.engine.log
-        return wal.needed_segments()[0] * 2 >= wal.pool.limit
+        return self._count_needed_segments() * 2 >= self._host.engine.log.pool.limit
+
+    def _count_needed_segments(self) -> int:
+        count, _groups = self._host.engine.log.needed_segments()
+        return count
 
     async def run(self, *, beyond_limit: bool = False) -> None:
         """Rewrite the entries that keep old segments in use at the end of the WAL, unless there are too many of them.
@@ -74,7 +81,8 @@ class Relocator:
         Those lagging members will need another snapshot.
         """
         wal = self._host.engine.log
-        for group_id in wal.needed_segments()[1]:
+        _count, blockers = wal.needed_segments()
+        for group_id in blockers:
             if (group := wal.groups.get(group_id)) is not None:
                 group.pinned = None
 
@@ -91,6 +99,8 @@ class Relocator:
         ]
         size = host.config.log.segment_size
         total = sum(group.log.needed_bytes() for group in blockers)
+        # A group is moved in one batch if it fits into two thirds of a segment, and all blockers together take at most
+        # an eighth of the WAL. If they take more, that is done only in an emergency, within `budget`.
         max_batch_bytes = size * 2 // 3
         total_is_small = total <= wal.pool.limit * size // 8
         # This may be the last segment that the WAL gets. Move as many groups as fit into it, even if others have not
@@ -108,7 +118,7 @@ class Relocator:
                     continue
                 if worthwhile:
                     await self._copy(group)
-                elif not small and wal.needed_segments()[0] + 1 >= wal.pool.limit:
+                elif not small and self._count_needed_segments() + 1 >= wal.pool.limit:
                     # The WAL is almost full, so stop keeping entries. The lagging member will need another snapshot.
                     group.log.pinned = None
             except Corruption as error:
@@ -124,7 +134,7 @@ class Relocator:
         # Estimate the segments that the copy will fill, plus 50% for what other groups write in the meantime.
         copies = total * 3 // (2 * size) + 1
         return (
-            wal.needed_segments()[0] + copies >= wal.pool.limit
+            self._count_needed_segments() + copies >= wal.pool.limit
             and 2 * total <= self._count_reclaimable_segments(blockers) * size
         )
 
@@ -168,10 +178,12 @@ class Relocator:
             while entries:
                 if copying.cancelled:
                     return
+                # `copy` returns how many entries have fit. The others need another segment.
                 entries = entries[wal.copy(copying, entries) :]
                 if entries:
                     await self._ensure_free_segment()
             await self._wait_durable()
+        # All entries have been copied. Write the record that makes the copies replace the originals.
         while copying.moves and not copying.cancelled:
             if wal.end_copying(copying):
                 await self._wait_durable()
@@ -245,7 +257,8 @@ class Relocator:
         if first <= group.log.base_index:
             # A checkpoint has completed, and the entries have been discarded.
             return False
+        # Read the rest without awaiting, so that the entries still end at the group's last index.
         first += len(entries)
         if first <= group.log.last_index:
-            entries += group.log.read(first, group.log.last_index, 1 << 62)
+            entries += group.log.read(first, group.log.last_index, _UNLIMITED_BYTES)
         return bool(entries) and host.engine.log.relocate(group.log, entries)

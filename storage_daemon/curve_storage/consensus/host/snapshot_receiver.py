@@ -34,7 +34,11 @@ log = logs.get("consensus.snapshots")
 
 @dataclass(slots=True)
 class _Incoming:
-    """The state of one snapshot that is being received."""
+    """The state of one snapshot that is being received.
+
+    `next` is the number of the piece that is expected next, and `touched` the monotonic time of the sender's last
+    activity. `lock` serializes the pieces and the commit, whose retries may overlap.
+    """
 
     begin: SnapshotBegin
     group: Group
@@ -81,6 +85,7 @@ class SnapshotReceiver:
         self._host.spawn(self._reply(request, self._commit(commit)), "snapshot-commit")
 
     async def _reply(self, request: Request, work: object) -> None:
+        """Await the coroutine `work`, and answer the request with its result or its error."""
         try:
             reply = await work  # type: ignore[misc]
         except CurveError as error:
@@ -95,6 +100,7 @@ class SnapshotReceiver:
             request.reply(msgspec.msgpack.encode(reply))
 
     async def _begin(self, begin: SnapshotBegin) -> BeginReply:
+        """Start or resume receiving a snapshot, unless the replica does not need it. It replaces an older transfer."""
         host = self._host
         if begin.destination != host.member_id:
             raise FailedPrecondition(
@@ -163,6 +169,7 @@ class SnapshotReceiver:
             return CommitReply(last.last_index)
         incoming = self._find(commit.group, commit.id)
         async with incoming.lock:
+            # Check again, because an earlier attempt at this commit may have finished while this one waited.
             last = self._installed.get(commit.group)
             if last is not None and last.transfer_id == commit.id:
                 return CommitReply(last.last_index)

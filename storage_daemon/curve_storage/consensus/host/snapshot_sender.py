@@ -6,6 +6,8 @@ piece. The log keeps the entries after the snapshot until the receiver has caugh
 
 If clients write faster than the rate limit, a member would need one snapshot after another indefinitely. So from the
 third consecutive snapshot on, each may go twice as fast as the previous one.
+
+The entries that the log keeps for a receiver are said to be *pinned*. Most state here is kept by (group, member).
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -93,6 +95,13 @@ class CommitReply(msgspec.Struct, frozen=True):
     index: int
 
 
+class _Pin(NamedTuple):
+    """Keeps a group's entries after the index `after` for one member, at most until the monotonic time `until`."""
+
+    after: int
+    until: float
+
+
 class SnapshotSender:
     """Runs the outgoing snapshot transfers of all groups, limited in concurrency and rate."""
 
@@ -105,7 +114,8 @@ class SnapshotSender:
         self._consecutive_snapshots: dict[tuple[int, int], int] = {}
         """For each (group, member), how many snapshots the member has installed without catching up."""
         self._free_at = 0.0
-        self._pins: dict[tuple[int, int], tuple[int, float]] = {}
+        """The monotonic time from which the rate limit allows the next piece of any transfer."""
+        self._pins: dict[tuple[int, int], _Pin] = {}
 
     def start(self, group: Group, member_id: int) -> None:
         key = (group.id, member_id)
@@ -114,11 +124,13 @@ class SnapshotSender:
             self._running[key] = self._host.spawn(self._run(group, member_id), f"snapshot-{group.id}-to-{member_id}")
 
     def drop(self, group: int) -> None:
-        for key, task in list(self._running.items()):
-            if key[0] == group:
+        """Cancel the transfers of a group."""
+        for (group_id, _member_id), task in list(self._running.items()):
+            if group_id == group:
                 task.cancel()
 
     async def _run(self, group: Group, member_id: int) -> None:
+        """Make one attempt to send a snapshot, and tell Raft the outcome. Raft asks again if it still needs one."""
         host = self._host
         reached = 0
         try:
@@ -163,6 +175,7 @@ class SnapshotSender:
             replication.queued.discard(member_id)
         before = 0.0
         if (progress := replication.progress.get(member_id)) is not None:
+            # Move the time of the last progress forward by the time spent in the queue.
             progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
             before = progress.advanced
         try:
@@ -189,7 +202,7 @@ class SnapshotSender:
     async def _transfer(self, group: Group, member_id: int) -> int:
         """Send one Raft snapshot to a member, and return the log index that it has reached. Raises CurveError."""
         host = self._host
-        while group.installing:
+        if group.installing:
             raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
         source = await group.machine.snapshot()
         try:
@@ -211,6 +224,7 @@ class SnapshotSender:
                 source.exclude_existing(reply.held)
             number = 0
             async for piece in source.pieces():
+                # A source may advance its index during the transfer, which releases the entries up to it.
                 if source.index != begin.index:
                     self._pin(group, member_id, source.index)
                 for part in _split_piece(piece, host.config.snapshot_piece):
@@ -296,6 +310,7 @@ class SnapshotSender:
             if begin is not None:
                 # The receiver may have restarted, in which case it no longer knows this transfer.
                 reply = await self._try_resume(begin, member_id)
+                # The receiver may have installed the snapshot already, and then answers a repeated commit.
                 if kind == MessageType.SNAPSHOT_COMMIT:
                     continue
                 while reply is None:
@@ -329,7 +344,8 @@ class SnapshotSender:
 
     def _rate_multiplier(self, group: int, member_id: int) -> int:
         """Return the factor by which the current snapshot for this member may exceed the rate limit."""
-        return 1 << min(max(self._consecutive_snapshots.get((group, member_id), 0) - 1, 0), _MAX_RATE_DOUBLINGS)
+        doublings = max(self._consecutive_snapshots.get((group, member_id), 0) - 1, 0)
+        return 1 << min(doublings, _MAX_RATE_DOUBLINGS)
 
     async def _throttle(self, size: float) -> None:
         """Wait until `size` bytes may be sent under the rate limit that all transfers share."""
@@ -343,7 +359,7 @@ class SnapshotSender:
     # --- pinning entries ------------------------------------------------------------------------------------------
 
     def _pin(self, group: Group, member_id: int, index: int) -> None:
-        self._pins[(group.id, member_id)] = (index, self._host.clock.monotonic() + _PIN_SECONDS)
+        self._pins[(group.id, member_id)] = _Pin(index, self._host.clock.monotonic() + _PIN_SECONDS)
         self._apply_pins(group.id)
 
     def unpin(self, now: float) -> None:
@@ -352,7 +368,7 @@ class SnapshotSender:
             return
         for (group_id, member_id), (index, until) in list(self._pins.items()):
             if (group_id, member_id) in self._running:
-                self._pins[(group_id, member_id)] = (index, now + _PIN_SECONDS)
+                self._pins[(group_id, member_id)] = _Pin(index, now + _PIN_SECONDS)
                 continue
             group = self._host.engine.groups.get(group_id)
             raft = group.raft if group is not None else None
@@ -372,7 +388,7 @@ class SnapshotSender:
         group = self._host.engine.groups.get(group_id)
         if group is not None:
             base = group.log.base_index
-            pins = [index for (pinned, _), (index, _) in self._pins.items() if pinned == group_id and index >= base]
+            pins = [pin.after for (owner, _), pin in self._pins.items() if owner == group_id and pin.after >= base]
             group.log.pinned = min(pins) if pins else None
 
 

@@ -28,11 +28,14 @@ class DiskStall:
 
     def __init__(self, config: RaftConfig) -> None:
         self.hangs = False
+        """Whether the disk counts as stalled."""
         self.writing: WalBatch | None = None
         """The WAL batch that is being written, if any."""
         self._slow = _SLOW_WRITE_TIMEOUTS * config.election_timeout
         self._probation = _PROBATION_TIMEOUTS * config.election_timeout
+        # When a write was last seen to be slow, or the stall began.
         self._slow_at = 0.0
+        # The batch that `watch` saw being written at its last call, and since when it has seen that batch.
         self._seen: WalBatch | None = None
         self._since = 0.0
 

@@ -5,6 +5,10 @@ cores, sorts their output into one WAL batch and one message list per peer, appl
 proposals and reads. The caller then sends the messages and writes the batch.
 
 Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once.
+
+Start reading at `flush`. A group is *dirty* if its core may have output. A replica is *corrupt* if its log or state is
+damaged, and then has no core. It is *halted* if the next entry needs a newer version (see `version_halt`). An
+*external* entry is one whose payload the state machine has stored itself (see `consensus.payloads`).
 """
 
 from __future__ import annotations
@@ -76,6 +80,7 @@ class MultiRaftEngine:
         """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
         """The IDs of the groups that have had activity since the caller last cleared this set."""
+        # Counters for the metrics, which the host resets when it publishes them.
         self.applied_entries = self.leaderships = 0
 
     # --- groups ----------------------------------------------------------------------------------------------------
@@ -92,6 +97,7 @@ class MultiRaftEngine:
         if group in self.groups:
             raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.member_id}")
         log = self.log.groups.get(group)
+        # This comes first, because it determines the durable index of such a placeholder.
         halt = machine.halt(log, now) if log is not None and isinstance(machine, UnreadableStateMachine) else None
         durable = machine.durable_index()
         if log is None:
@@ -219,6 +225,7 @@ class MultiRaftEngine:
             halt = group.halt
             deadline = raft.deadline if halt is None else halt.deadline(raft)
             if now >= deadline or paused:
+                # The core is not ticked while it has nothing due, and must not take that gap for a process pause.
                 raft.last_tick = max(raft.last_tick, before)
                 if raft.tick(now):
                     self.mark_dirty(group)
@@ -241,6 +248,7 @@ class MultiRaftEngine:
         if refuses_entries and message.kind in _LOG_CHANGING_KINDS:
             return
         group.raft.step(message, now)
+        # This is `mark_dirty`, inlined here and below because it runs for every message and proposal.
         if not group.dirty:
             group.dirty = True
             self._dirty.append(group)
@@ -338,6 +346,9 @@ class MultiRaftEngine:
             dirty = self._dirty
             self._dirty = []
             committed: list[tuple[Group, Raft, list[LogEntry]]] = []
+            # Each round has three steps: collect the output of all dirty groups, apply their committed entries, and
+            # finish the work that applying has deferred. A step can remove a group or mark it as corrupt, so the later
+            # ones check that it is still the same.
             for group in dirty:
                 group.dirty = False
                 self.touched.add(group.id)
@@ -419,6 +430,7 @@ class MultiRaftEngine:
         """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""
         hard = ready.hard_state
         entries = ready.entries
+        # The entries from `start` on have not been saved yet. They are saved in runs between external ones.
         start = 0
         for position, entry in enumerate(entries):
             if entry.size >= group.min_external_bytes and (write := self._place(group, raft, entry)) is not None:
@@ -607,6 +619,7 @@ class MultiRaftEngine:
         self._limit_external_entries(group)
 
     def _limit_external_entries(self, group: Group) -> None:
+        """Discard a group's oldest checkpointed entries, until MAX_RETAINED_EXTERNAL_ENTRIES external ones remain."""
         log = group.log
         raft = group.raft
         if log.external and raft is not None:

@@ -69,6 +69,7 @@ class Group:
         self.id = group
         self.machine = machine
         self.payloads: PayloadStore | None = getattr(machine, "payloads", None)
+        # Entries of at least this size are offered to `payloads`. Without a store, no entry is large enough.
         self.min_external_bytes: int = self.payloads.min_bytes if self.payloads is not None else 1 << 40
         self.log = log
         self.raft = raft
@@ -78,14 +79,18 @@ class Group:
         self.pending: deque[LoggedProposal] = deque()
         """Proposals that are in the log but not yet applied."""
         self.reads: dict[int, Any] = {}
+        """The token of each pending read, by the ID that the Raft core has given it."""
         self.leading = 0
         """The term in which this member is the leader, or 0 if it is not the leader."""
         self.dirty = False
+        """Whether the group is queued for the engine's next flush."""
         self.halt: VersionHalt | None = None
         """Set if the replica has stopped applying its log at an entry that only a newer software version understands.
         """
         self.installing = False
+        """Whether a Raft snapshot is being installed."""
         self.applied_bytes = 0
+        """The bytes of commands that were applied since the last checkpoint began."""
         self.checkpointing = False
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0

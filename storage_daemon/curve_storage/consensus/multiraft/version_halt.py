@@ -57,12 +57,14 @@ class VersionHalt:
         Entries that cannot be applied stay in the WAL, which other groups need too. The replica catches up after its
         upgrade.
         """
-        return log.needed_segments()[0] * 2 >= log.pool.limit
+        needed, _groups = log.needed_segments()
+        return needed * 2 >= log.pool.limit
 
     def transfer_leadership(self, raft: Raft, now: float) -> None:
         """If this member leads, transfer leadership to the next voter by member ID, with backoff between attempts."""
         if raft.role is not Role.LEADER or now < self._next_transfer_at:
             return
+        # Start with the next higher ID, and wrap around.
         voters = sorted(
             set(raft.membership.voters) - {raft.member_id},
             key=lambda member_id: (member_id < raft.member_id, member_id),

@@ -13,6 +13,9 @@ To follow the handling of a message, start at `step`.
 - `leadership`: proposals, replication, reads, leadership transfer and membership changes.
 - `output`: the changes to report to the host.
 - `hibernation`: suspends idle groups until a message, a request or a timeout of the leader's process wakes them.
+
+A *stamp* is the leader's time in nanoseconds, which its messages carry and replies echo. The *lease* is the time after
+a message from the leader in which a voter helps to elect no other, so that the leader may serve reads alone.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class Raft:
         self.output = ReadyBuilder(config, log, out, self.leadership)
 
         self.voter = self.election.may_campaign()
+        """Whether this member may start an election."""
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.leader = 0
         """The leader's member ID, or 0 if it is unknown."""
@@ -179,6 +183,7 @@ class Raft:
         elif leadership.replication.progress:
             self.hibernation.request()
         else:
+            # There are no other members that would have to agree.
             self._hibernate()
             return
         # Align the deadline to a common grid, so that the heartbeats of all groups are sent in the same frame.
@@ -197,6 +202,7 @@ class Raft:
             self.wake(clock.now)
         if message.term != self.out.term and not self._handle_term_mismatch(message):
             return
+        # The most frequent kinds come first.
         if kind == APPEND_REPLY:
             if self.role is Role.LEADER:
                 self.leadership.on_append_reply(message)
@@ -258,6 +264,7 @@ class Raft:
                 self._on_membership()
         elif message.kind == HEARTBEAT:
             self.follower.on_heartbeat(message)
+        # This is HIBERNATE.
         elif self.hibernation.handle_request(message):
             self._hibernate()
         else:
@@ -391,6 +398,7 @@ class Raft:
         if self.role is Role.LEADER or not self.voter:
             return
         if dead:
+            # A contact infinitely long ago ends the lease.
             self.follower.contact = -NEVER
             self.leader = 0
         self.hibernating = False
@@ -487,6 +495,7 @@ class Raft:
         """Return the messages to send and the entries to persist or apply since the previous call, or None if idle."""
         if self.role is Role.LEADER:
             leadership = self.leadership
+            # `commit` returns False if it has committed this leader's own removal.
             if leadership.commit_due and not leadership.commit():
                 leadership.broadcast_final_commit()
                 self.resign(self.clock.now)
@@ -499,6 +508,7 @@ class Raft:
         if self.log.persist(number):
             self.leadership.commit_due = True
         saved = self.out.saving and self.out.persisted(number)
+        # A candidate's vote for itself counts only once it is durable.
         if saved and self.role is Role.CANDIDATE and self.election.record_vote(self.member_id):
             self._become_leader()
         if self.follower.ack_due and self.leader:
@@ -514,6 +524,8 @@ class Raft:
         if reads.confirmed:
             reads.serve_applied()
         if log.trim_due:
+            # Drop applied, durable entries from memory. While its memory allows, a leader keeps those that a follower
+            # still lacks.
             keep = index if index < log.persisted else log.persisted
             if self.role is Role.LEADER and log.bytes <= self.config.window_bytes:
                 keep = self.leadership.replication.trimmable(keep)

@@ -110,6 +110,7 @@ class Election:
 
     def request_votes(self, kind: int) -> float:
         """Request pre-votes for the next term or votes for the current one, and set a short retry timer."""
+        # Retry after 15% to 45% of the election timeout. The random part avoids repeated split votes.
         self.due = self.clock.now + self.config.election_timeout * (0.15 + 0.3 * self.rng.random())
         log = self.log
         out = self.out
@@ -123,6 +124,7 @@ class Election:
         self.refused = set()
         for member_id in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
             if member_id != out.member_id:
+                # In a vote request, `stamp` and `reject` mark a leadership transfer; see `Message`.
                 out.post(
                     Message(
                         kind,

@@ -3,6 +3,8 @@
 A follower acknowledges only entries that match the leader's log and are durable locally. One acknowledgement covers all
 appends of a sync.
 
+A *stamp* is a time on the leader's clock in nanoseconds; every message from the leader carries its send time.
+
 For `lease` seconds after a message from the leader, a voter refuses all votes and pre-votes (§4.2.3), which makes lease
 reads safe. The only exception is a leadership transfer. TIMEOUT_NOW carries the stamp at which the leader will abort
 the transfer, and the resulting vote requests repeat it. A voter that has received a later stamp from the leader treats
@@ -58,6 +60,7 @@ class Follower:
         transfer.
         """
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
+        """The end of a lease from before a restart, if it was longer than the current setting."""
         self.leader_term = 0
         """The term of the leader that last sent a message."""
         self.leader_stamp = 0
@@ -65,6 +68,7 @@ class Follower:
         self.verified = log.commit
         """The index up to which this log is known to match the leader's."""
         self._acknowledged = 0
+        """The highest index that has been acknowledged to the current leader."""
         self.ack_due = False
         """Whether an acknowledgement must be sent when more entries become durable."""
 
@@ -99,6 +103,7 @@ class Follower:
         # In a vote request, `reject` is the flag that marks a leadership transfer.
         if not message.reject or self.clock.now < self.force_from:
             return False
+        # The target campaigns in the term after that of the leader which asked it to.
         term = message.term - 1
         return self.leader_term < term or (self.leader_term == term and self.leader_stamp <= message.stamp)
 
@@ -126,6 +131,7 @@ class Follower:
             # The entries up to the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.index > log.base]
             known = bool(entries) or previous + len(message.entries or ()) >= log.base
+            # The whole message lies before the base, so only tell the leader how far this log is.
             if not known:
                 self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.lease_ns)
                 return
@@ -169,6 +175,7 @@ class Follower:
     def _reject_append(self, message: Message) -> None:
         """Reject an AppendEntries request, and tell the leader the last local entry that could match its log."""
         log = self.log
+        # An entry with a later term than the leader's preceding entry cannot match, so skip all of those.
         hint = min(message.index - 1, log.last)
         while hint > log.commit:
             term = log.term(hint)

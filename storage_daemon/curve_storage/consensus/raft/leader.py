@@ -63,6 +63,7 @@ class Leadership:
         self.commit_due = False
         """Whether the commit index may be able to advance."""
         self._config_committed = 0
+        """The commit index before it last advanced, with which `commit` detects a newly committed membership."""
 
     # --- begin and end -----------------------------------------------------------------------------------------------
 
@@ -210,6 +211,7 @@ class Leadership:
         if message.reject:
             self.replication.after_rejection(message, progress)
             return
+        # Unless the append was rejected, `hint` is the duration of the lease that the follower grants.
         progress.lease = message.hint
         if progress.record_ack(message.index):
             self._on_match(message.src)
@@ -244,8 +246,11 @@ class Leadership:
         self.replication.replicate(member_id, progress)
 
     def _advance_transfer(self) -> None:
+        """Take the steps of a leadership transfer for which its target has caught up far enough."""
         transfer = self.transfer
         if transfer.try_close():
+            # Until the deadline, voters may elect the target despite the lease. Even if the transfer is aborted, only
+            # replies to later messages may therefore renew the lease.
             self.reads.no_lease_before(int(transfer.deadline * 1e9) + 1)
         transfer.send_timeout_now()
 

@@ -38,6 +38,7 @@ class LeaderTransfer:
         self.deadline = NEVER
         self.closed = False
         self._goal = 0
+        """The leader's last index when the transfer began."""
 
     def begin(self, to: int) -> None:
         self.to = to

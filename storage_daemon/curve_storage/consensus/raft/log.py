@@ -1,5 +1,8 @@
 """The Raft core's view of its log: recent entries in memory, older ones in storage, and the log's indexes.
 
+`base` is the index of the last entry that has been discarded, and `offset` that of the first one in memory. The entries
+in between are read from `storage`.
+
 `applied` never exceeds `commit`. `persisted` may be on either side of `commit`, and a member applies only entries that
 are both committed and on its own disk.
 
@@ -62,6 +65,7 @@ class RaftLog:
         """The index of `entries[0]`, the oldest entry in memory."""
         self.entries: list[LogEntry] = []
         self.bytes = 0
+        """The size of the entries in memory."""
 
         self.commit = max(restored.applied, restored.base_index)
         self.applied = self.commit
@@ -112,6 +116,7 @@ class RaftLog:
     def extend(self, entries: list[LogEntry]) -> None:
         """Append consecutive entries to the Raft log. None of them may be a membership change."""
         last = entries[-1]
+        # Only `append` records the start of a new term.
         if entries[0].term != self._last_term or last.term != self._last_term or not self._starts:
             for entry in entries:
                 self.append(entry)
@@ -187,6 +192,7 @@ class RaftLog:
             self._starts.clear()
             self._terms.clear()
         else:
+            # Drop the runs of terms before the one with the first remaining entry, and start that run there.
             at = bisect_right(self._starts, index + 1) - 1
             del self._starts[:at]
             del self._terms[:at]

@@ -29,7 +29,9 @@ class ReadyBuilder:
         """
         self.paused = False
         """Whether applying is briefly suspended at the state machine's request."""
+        # The number of the last `Ready` that had something to persist.
         self._number = 0
+        # The role, term, leader and membership that were last reported to the host.
         self._role: Role | None = None
         self._term = self._leader = 0
         self._membership: Membership | None = None

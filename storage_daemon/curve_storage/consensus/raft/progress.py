@@ -52,6 +52,7 @@ class Progress:
         self.next = next_index
         self.state = PROBE
         self.probing = False
+        """In the state PROBE, whether an append is awaiting its reply, so that no other may be sent."""
         self.stamp = 0
         """The send time of the newest message to which the follower has replied, in nanoseconds on the leader's clock.
         """
@@ -94,18 +95,21 @@ class Progress:
         return True
 
     def replicate(self) -> None:
+        """Enter the state REPLICATE, and continue after the last matching entry."""
         self.state = REPLICATE
         self.probing = False
         self.next = self.match + 1
         self._clear()
 
     def probe(self, next_index: int) -> None:
+        """Enter the state PROBE, and try `next_index` next, unless that entry is known to match."""
         self.state = PROBE
         self.probing = False
         self.next = max(next_index, self.match + 1)
         self._clear()
 
     def snapshot(self) -> None:
+        """Enter the state SNAPSHOT."""
         self.state = SNAPSHOT
         self.probing = False
         self._clear()

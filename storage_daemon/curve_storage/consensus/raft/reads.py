@@ -116,6 +116,7 @@ class LinearizableReads:
             self.clock.later_stamp()
             self.round_due = True
         self.unconfirmed.append(_PendingRead(read_id, self.clock.last_stamp, self.log.commit))
+        # The leader is the only voter, so no reply is needed.
         if self.replication.quorum_stamp() >= ALWAYS:
             self.confirm()
 

@@ -2,6 +2,9 @@
 
 Every message from the leader carries its send time as a stamp, and every reply echoes it. The newest stamp that a
 quorum has echoed proves that this member was the leader at that time. Check-quorum, leases and reads rely on this.
+
+Each follower is in one of the states of `progress`: PROBE while the leader looks for the last entry on which their logs
+agree, REPLICATE while entries are pipelined, and SNAPSHOT if the entries that it needs have been discarded.
 """
 
 from __future__ import annotations
@@ -110,6 +113,7 @@ class Replication:
         """Continue replicating to a member that has accepted an append."""
         if progress.state == PROBE and message.index == progress.next - 1:
             progress.replicate()
+        # The member turns out to have everything that was discarded, so the log suffices.
         if progress.state == SNAPSHOT and progress.match >= self.log.base:
             progress.replicate()
         if progress.match < self.log.last:
@@ -120,11 +124,13 @@ class Replication:
 
         The reply's `hint` and `log_term` are the index and term of the follower's last entry that could match.
         """
+        # Ignore late rejections: of an entry that is known to match, or of another append than the current probe.
         if progress.state == SNAPSHOT or message.index < progress.match:
             return
         if progress.state == PROBE and message.index != progress.next - 1:
             return
         index = min(message.hint, message.index - 1, self.log.last)
+        # An entry with a later term than the follower's cannot match, so skip all of those.
         while index > self.log.base:
             term = self.log.term(index)
             if term is None or term <= message.log_term:

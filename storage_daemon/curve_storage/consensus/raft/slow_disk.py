@@ -42,6 +42,7 @@ class SlowDiskDetector:
         log = self.log
         now = self.clock.now
         if log.persisted >= self._index:
+            # The timed entry is durable, so start to time the newest one.
             self._index = log.last
             self._since = now
             self._quorum_took = 0.0

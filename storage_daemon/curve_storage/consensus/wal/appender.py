@@ -1,4 +1,9 @@
-"""Append records to the write-ahead log: assign their positions in segments and collect them into a batch."""
+"""Append records to the write-ahead log: assign their positions in segments and collect them into a batch.
+
+Nothing is written here. A *batch* holds everything that was appended since the previous disk write. It consists of
+*parts*, each of which is one contiguous write to one segment file. `record` describes the records, and the *chain* that
+counts those of each group.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +123,7 @@ class LogAppender:
         self.segments: list[WalSegment] = []
         self._files: dict[int, DiskFile] = {}
         self._batch = WalBatch()
+        # The buffers of the batch's open part, which `_batch.parts` shares. It is empty if no part is open.
         self._buffers: list[Buffer] = []
         self._current: WalSegment
 
@@ -134,6 +140,7 @@ class LogAppender:
     def _write(
         self, kind: int, *, chain: int = 0, group: int = 0, term: int = 0, index: int = 0, header: bytes = b""
     ) -> None:
+        """Add a record without a payload to the open part. The caller must have reserved the space."""
         segment = self._current
         length = record_length(len(header), 0)
         head = pack_header(
@@ -192,6 +199,7 @@ class LogAppender:
             self._buffers = []
 
     def _write_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
+        """Add the record of a log entry, `length` bytes long, to the open part. The space must be reserved."""
         header = entry.header
         payload = entry.payload
         segment = self._current

@@ -122,6 +122,7 @@ class RealFile:
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:
                     raise _disk_error(error, self._path, "cannot write") from error
+        # The single call was unavailable or wrote only a part, so write everything and sync separately.
         self.write(offset, buffers)
         self.sync()
 
@@ -174,7 +175,8 @@ class RealDisk:
                 for offset in range(0, size, len(_ZEROS)):
                     part = memoryview(_ZEROS)[: min(len(_ZEROS), size - offset)]
                     if os.pwrite(fd, part, offset) != len(part):
-                        raise OSError(28, "short write")
+                        raise OSError(errno.ENOSPC, "short write")
+                    # Sync in steps, so that the disk never has the whole file to write at once.
                     if offset % (8 * MiB) == 0:
                         os.fdatasync(fd)
                 os.fsync(fd)

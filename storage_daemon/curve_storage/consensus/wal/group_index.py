@@ -1,4 +1,9 @@
-"""The in-memory index of one Raft group in the write-ahead log (WAL): hard state, memberships and entry positions."""
+"""The in-memory index of one Raft group in the write-ahead log (WAL): hard state, memberships and entry positions.
+
+The WAL is a sequence of segment files in which the records of all groups are interleaved. An entry's *position* is its
+segment and its offset there. It changes if the entry is *relocated* to the end of the WAL (see `relocation`). The
+*base* is the last entry that has been discarded. An *external* entry has its payload outside the WAL.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +109,7 @@ class GroupLog:
         """The indexes at which external entries were appended. Some may have been replaced or discarded since."""
         self.has_read_external = False
         """Set when `read` returns an external entry, which cannot be sent to another member as it is."""
+        # The position and the record's length of each entry, starting with the entry `base_index + 1`.
         self._positions = array("Q")
         self._lengths = array("I")
 
@@ -155,6 +161,7 @@ class GroupLog:
         self.pending = None
 
     def reset(self, index: int, term: int) -> None:
+        """Drop all entries, so that the log continues after the entry with this index and term."""
         self.base_index = self.last_index = index
         self.base_term = self.last_term = term
         self.runs.clear()
@@ -258,6 +265,7 @@ class GroupLog:
         Entries that are retained for the receiver of a Raft snapshot (`pinned`) may not be discarded, unless they are
         already gone.
         """
+        # A damaged replica is rebuilt from its peers, so it needs none of its entries.
         if self.corrupt:
             return _UNLIMITED
         released = max(self.released, checkpoint)

@@ -57,6 +57,7 @@ class RelocatingAppender(LogAppender):
             return False
         if any(entry.term != log.term_at(entry.index) for entry in entries):
             return False
+        # The entries must lie in one segment. Start a new one only if they leave it a quarter for group states.
         if self._current.tail + total > size and (total > size * 3 // 4 or not self._roll()):
             return False
         if self._current.tail + total > size:
@@ -118,6 +119,7 @@ class RelocatingAppender(LogAppender):
             if not self._reserve_space(HEADER_SIZE + length):
                 return count
             segment = self._current
+            # Each segment gets its own COPY record, because the earlier ones may be reclaimed before it.
             if segment.sequence != copying.segment:
                 copying.segment = segment.sequence
                 self._put(log, COPY, term=log.term_at(entry.index - 1), index=entry.index)

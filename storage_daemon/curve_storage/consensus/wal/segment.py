@@ -76,6 +76,7 @@ class SegmentPool:
         self._config = config
         self._lock = threading.Lock()
         self._free: list[DiskFile] = []
+        # The numbers in the names of all existing files. They are unrelated to the segments' sequence numbers.
         self._numbers: set[int] = set()
         self.max_files = config.max_size // config.segment_size
         self._creation_failed = False
@@ -135,6 +136,7 @@ class SegmentPool:
 
     @property
     def _may_grow(self) -> bool:
+        # One more file is allowed while the reserve has to be replaced.
         return self.files < self.max_files + self._lacks_reserve
 
     def needs_more_files(self) -> bool:
@@ -169,6 +171,7 @@ class SegmentPool:
         return True
 
     def _put(self, file: DiskFile) -> None:
+        """Make a file the reserve if that is missing, and otherwise a free file."""
         with self._lock:
             if self._lacks_reserve:
                 self._reserve = file

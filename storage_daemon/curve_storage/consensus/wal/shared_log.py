@@ -5,6 +5,9 @@ appended since the previous batch, `WalBatch.write` writes and syncs it, and `fi
 Batches are strictly sequential.
 
 If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
+
+Each append is therefore written as a function, usually named `put`, that returns False if there is no space and is then
+called again later. The layers below this class are in `appender` and `relocation`.
 """
 
 from __future__ import annotations
@@ -50,13 +53,16 @@ class SharedLog(RelocatingAppender):
 
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int] = _random_salt) -> None:
         super().__init__(disk, config, salt)
+        # The groups whose REMOVE record is not durable yet. They still need their segments.
         self._removing: set[int] = set()
         self.damage: list[str] = []
         """A description of each damaged place found during recovery."""
         self._waiting: deque[Callable[[], bool]] = deque()
         """Appends that are waiting for space. Each returns False if it still cannot proceed."""
         self._suspended = False
+        # The sequence number of the segment in which the last durable batch ended.
         self._synced = 0
+        # The end of the WAL as (segment, offset): at the last call of `mark_end_if_idle`, and after its last mark.
         self._idle_position = self._marked_at = (0, 0)
 
     # --- start -----------------------------------------------------------------------------------------------------
@@ -200,10 +206,12 @@ class SharedLog(RelocatingAppender):
         self._token(token)
 
     def _run_or_queue(self, action: Callable[[], bool]) -> None:
+        """Run an append now, or queue it if the WAL is full or earlier appends are waiting."""
         if self._waiting or not action():
             self._waiting.append(action)
 
     def _token(self, token: Any) -> None:
+        """Have `token` returned with the batch that makes all appends so far durable, including the queued ones."""
         if token is None:
             return
         if self._waiting:
@@ -229,6 +237,7 @@ class SharedLog(RelocatingAppender):
         """Queue all WAL appends until `allow_appends`, so that the remaining space is used to relocate old entries."""
         if not self._suspended:
             self._suspended = True
+            # This entry blocks the head of the queue for as long as the suspension lasts.
             self._waiting.appendleft(lambda: not self._suspended)
 
     def allow_appends(self) -> None:
@@ -309,6 +318,7 @@ class SharedLog(RelocatingAppender):
         # If the segment is full, the start of the next segment provides the evidence.
         if not was_idle or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False
+        # Opening a write adds its BATCH record, which is all that the mark consists of.
         self._reserve_space(0)
         self._marked_at = self._idle_position = (self._current.sequence, self._current.tail)
         return True
@@ -365,6 +375,7 @@ class SharedLog(RelocatingAppender):
         bases: dict[int, int] = {}
         while (
             len(self.segments) > max(keep, 1)
+            # The next segment must be durable, because its start has the state of every group.
             and self.segments[0].sequence < self._synced
             and not self._groups_needing(self.segments[0])
         ):

@@ -43,6 +43,7 @@ class SyncLatencyEstimator:
         return self._average < FAST_SYNC_SECONDS and self._cooldown == 0
 
     def observe(self, seconds: float) -> None:
+        # This is an exponential moving average, in which a single very slow batch has limited weight.
         self._average += (min(seconds, SLOW_SYNC_SECONDS) - self._average) / 16
         if seconds > SLOW_SYNC_SECONDS:
             self._cooldown = COOLDOWN_BATCHES
