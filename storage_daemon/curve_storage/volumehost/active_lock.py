@@ -53,9 +53,9 @@ class ActiveHostLock:
     def __init__(self, root: Path, *, allows_handover: bool) -> None:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock = os.open(root / "host.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._handover_allowed, self._handover_requested, self._leaving = (
-            _FlagLock(root / f"{name}.lock") for name in ("willing", "asking", "leaving")
-        )
+        self._handover_allowed = _FlagLock(root / "willing.lock")
+        self._handover_requested = _FlagLock(root / "asking.lock")
+        self._leaving = _FlagLock(root / "leaving.lock")
         self._allows_handover = allows_handover
         self.holder_refuses_handover = False
 
@@ -67,6 +67,8 @@ class ActiveHostLock:
         """
         if request_handover or self._leaving.is_set_by_other():
             self._handover_requested.try_set()
+        # Yield to another host that has asked first. Also, `willing.lock` is taken before `host.lock`: if another host
+        # has it, the active host does allow handovers.
         if self._handover_requested.is_set_by_other() or (
             self._allows_handover and not self._handover_allowed.try_set()
         ):

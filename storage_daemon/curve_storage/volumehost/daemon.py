@@ -41,6 +41,7 @@ class VolumeHostDaemon:
         self._clock = clock
         self._active_lock = ActiveHostLock(config.root, allows_handover=config.hand_over > 0)
         self._host: VolumeHost | None = None
+        # Whether `_host` has resumed its volumes and serves requests.
         self._started = False
         self._was_active = False
         self._has_stepped_down = False
@@ -81,6 +82,7 @@ class VolumeHostDaemon:
                 await self._run_active()
             else:
                 await asyncio.sleep(_POLL_INTERVAL)
+            # A host that has stepped down does not ask for the lock again, or two hosts would keep taking turns.
             is_active = not self._should_exit() and self._active_lock.try_acquire(request_handover=not self._was_active)
         await http.stop()
         _log.info("the volume host has stopped", data_processes=len(self._children()))
@@ -96,11 +98,10 @@ class VolumeHostDaemon:
             # Stay ready after stepping down, and also while resuming after a failed successor.
             return None
         if host is None:
-            return (
-                None
-                if self._active_lock.holder_refuses_handover
-                else "waiting for the previous volume host to step down"
-            )
+            if self._active_lock.holder_refuses_handover:
+                # The active host never steps down. Only its deletion, which this readiness allows, frees the lock.
+                return None
+            return "waiting for the previous volume host to step down"
         if host.keeper_problem or not self._started:
             return host.keeper_problem or "attachments are being resumed"
         if self._config.hand_over and (count := len(host.inherited())):
@@ -110,6 +111,7 @@ class VolumeHostDaemon:
         return None
 
     def _children(self) -> list[DataProcess]:
+        """Return the running data processes that this process has started, now or while it was active earlier."""
         present = self._host.children() if self._host is not None else []
         return [process for process in {*self._earlier_children, *present} if process.alive]
 
@@ -171,6 +173,7 @@ class VolumeHostDaemon:
             )
 
     async def _serve(self, host: VolumeHost) -> None:
+        """Serve gRPC requests until the process must exit or step down, then wait for the operations in progress."""
         server = create_server()
         volumehost_pb2_grpc.add_VolumeHostServicer_to_server(VolumeHostService(host), server)
         listen(server, f"unix:{self._config.socket}")

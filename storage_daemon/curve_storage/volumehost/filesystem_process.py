@@ -46,6 +46,7 @@ class FilesystemProcess(Worker):
         self._cluster: Cluster | None = None
         self._mount: FilesystemMount | None = None
         self._requests: FilesystemOperations | None = None
+        # Why the mount has lost access to its file system, in which case all requests are answered with errors.
         self._lost: CurveError | None = None
         self._finishing: asyncio.Task[None] | None = None
         self._connection: int | None = None
@@ -74,6 +75,7 @@ class FilesystemProcess(Worker):
     async def _serve(self) -> None:
         # Look this up now, because the mount table no longer has it once the node unmounts its file systems.
         source = f"curve:{self._arguments.filesystem}:{self._arguments.folder.name}"
+        # The number of a FUSE connection is the minor device number of its mount.
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments

@@ -26,8 +26,8 @@ _log = logs.get("abort")
 _FSOPEN = 430
 _FSCONFIG = 431
 _FSMOUNT = 432
-_CLOEXEC = 1
-_CREATE = 6
+_CLOEXEC = 1  # FSOPEN_CLOEXEC and FSMOUNT_CLOEXEC
+_CREATE = 6  # FSCONFIG_CMD_CREATE
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -56,8 +56,11 @@ def find_connection(state: VolumeState | None, mounted: Mount | None, device: lo
         mounted: The mount at the volume's mount point.
         device: The loop device that is bound to the volume's file.
     """
-    if mounted is not None and mounted.filesystem == FILESYSTEM_TYPE and mounted.device[0] == 0:
-        return mounted.device[1]
+    if mounted is not None and mounted.filesystem == FILESYSTEM_TYPE:
+        # A FUSE mount has the major device number 0, and the minor number is that of its connection.
+        major, minor = mounted.device
+        if major == 0:
+            return minor
     if state is not None and state.connection and device is not None:
         return state.connection
     return None

@@ -1,6 +1,9 @@
 """The operations of the active volume host: attach, detach, resize, mount, unmount and upgrade.
 
 Operations on the same volume or mount run one at a time.
+
+Each volume or mount has a *data process* that serves its I/O. The *keeper* holds a copy of every /dev/fuse descriptor,
+and a *spare* is a data process that was started in advance. The package's docstring explains how they work together.
 """
 
 from __future__ import annotations
@@ -66,9 +69,8 @@ class VolumeHost:
             config, StateStore(config.volumes), keeper, clock, spare, machine_id.load_or_create(config.root)
         )
         self.mounts = MountRegistry(config, keeper, clock, self._mds_client)
-        self._context.spare.is_other_process_starting = self.mounts.spare.is_other_process_starting = (
-            self._is_any_process_starting
-        )
+        self._context.spare.is_other_process_starting = self._is_any_process_starting
+        self.mounts.spare.is_other_process_starting = self._is_any_process_starting
         self._mds: MdsClient | None = None
         self._flusher = CacheFlusher(self._context.machine_id, self.attachments, self._mds_client)
         self._broken_volumes = BrokenVolumeMonitor(config.node, self.attachments, self._mds_client)
@@ -275,6 +277,7 @@ class VolumeHost:
     async def _attach(
         self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool, shared: bool
     ) -> Attachment:
+        """Create the attachment or return the existing one. An outdated or unusable one is detached first."""
         while True:
             attachment = self.attachments.get(volume_id)
             if attachment is None:
@@ -378,6 +381,7 @@ class VolumeHost:
         return await self._run_to_completion(self._upgrade(list(self.mounts.by_id.values())))
 
     def _refuse_newer(self, volume_id: int) -> None:
+        """Raise NewerVersion if a newer version has written the volume's state."""
         error = self._newer_version_errors.get(volume_id)
         if error is not None:
             raise NewerVersion(error.what, where=error.where, todo=error.todo)

@@ -64,7 +64,8 @@ class Keeper:
                     f"unsupported protocol version {message.get('version')!r}; the keeper supports version "
                     f"{packet.VERSION}"
                 )
-            operation, name = message.get("op"), message.get("name")
+            operation = message.get("op")
+            name = message.get("name")
             if operation == "ping":
                 return {"ok": True, "pid": os.getpid(), "count": len(self._entries)}, []
             if operation == "list":
@@ -102,6 +103,7 @@ class Keeper:
         return {"ok": True, "names": names}
 
     def _store(self, name: str, blob: Any, kept: _Entry | None, unused: list[int]) -> tuple[dict[str, Any], list[int]]:
+        """Execute `store`. `kept` is the existing entry. A descriptor that is stored is removed from `unused`."""
         if not unused:
             if kept is None:
                 return _refuse(f"the keeper has no descriptor named {name!r}, and the request contains none")
@@ -134,6 +136,7 @@ def _log(event: str, **fields: Any) -> None:
 def serve(path: str, keeper: Keeper) -> None:
     """Serve requests until SIGTERM or SIGINT. A client that violates the protocol only loses its connection."""
     stopping: list[int] = []
+    # A signal writes to this socket, which ends the wait in `select`.
     wake_read, wake_write = socket.socketpair()
     wake_write.setblocking(False)
     signal.set_wakeup_fd(wake_write.fileno(), warn_on_full_buffer=False)

@@ -28,13 +28,17 @@ _HEALTH = {
 
 def _fill_upgrade_result(one: pb.UpgradeReply.One, outcome: UpgradeResult | CurveError) -> None:
     if isinstance(outcome, UpgradeResult):
-        one.old_pid, one.new_pid, one.stall_ms = outcome.old_pid, outcome.new_pid, round(outcome.stall * 1000)
+        one.old_pid = outcome.old_pid
+        one.new_pid = outcome.new_pid
+        one.stall_ms = round(outcome.stall * 1000)
     else:
         one.error = str(outcome)
 
 
 def _describe_mount(mount: FileMount) -> pb.Mount:
-    state, process, (condition, message) = mount.state, mount.process, mount.condition()
+    state = mount.state
+    process = mount.process
+    condition, message = mount.condition()
     return pb.Mount(
         id=state.id,
         filesystem=state.filesystem,

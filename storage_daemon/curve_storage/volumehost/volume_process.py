@@ -145,12 +145,14 @@ class VolumeProcess(Worker):
         self._exit_for_successor()
 
     def _is_mounted(self) -> bool:
+        # The control socket is `volumes/<id>/control.<generation>`.
         store = StateStore(self._arguments.control.parents[1])
         volume_id = self._arguments.volume_id
         try:
             state = store.load(volume_id)
         except (CurveError, OSError):
             return True
+        # ext4 and XFS have a directory in /sys/fs for each device that is mounted, in whichever namespace.
         return state is not None and any(Path("/sys/fs").glob(f"*/loop{state.loop_number}"))
 
     async def _on_stopped(self) -> None:

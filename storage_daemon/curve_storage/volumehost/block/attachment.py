@@ -1,5 +1,8 @@
 """Manage one attached volume: its FUSE mount or NBD socket, its loop device and its data process.
 
+The *data process* serves the volume's I/O. The *keeper* is the process that holds a copy of its /dev/fuse descriptor,
+so that a new data process can continue the connection. `SupervisedProcess` starts and replaces data processes.
+
 An `Attachment` holds no authoritative state. The keeper has the descriptor, mountinfo lists the mount, sysfs lists the
 loop device, and the state file has the rest. A restarted volume host can therefore create a new object and call
 `resume`.
@@ -200,6 +203,7 @@ class Attachment(SupervisedProcess):
             self._read_properties()
             self._supervise()
             if self.state.backend is Backend.LOOP:
+                # The FUSE parameters have been negotiated by now, and a successor needs them from the keeper.
                 await self._context.keeper.store(keeper_key(self.volume_id), self._keeper_blob())
                 await self.bind()
             self._save(phase=Phase.ATTACHED)

@@ -48,6 +48,7 @@ class CacheFlusher:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _poll(self) -> None:
+        # The requests of the last reply. The MDS lists a request until it ends, but each is flushed only once.
         seen: list[int] = []
 
         async def poll_once() -> None:

@@ -54,6 +54,7 @@ class FilesystemCheck:
             own = [each for each in table if each.device == number and each.filesystem in ("ext4", "xfs")]
             # A pod may have a read-only bind mount of a writable file system, so prefer one that should be writable.
             own.sort(key=lambda each: "ro" in each.options)
+            # Only a mount that no other one covers can be reached through its path.
             mount = next((each for each in own if find_topmost(each.target, table) is each), None)
             self.space.update(mount)
             if mount:
@@ -78,6 +79,7 @@ class FilesystemCheck:
         errors = int((directory / "errors_count").read_text())
         if not errors:
             return ""
+        # Repeat the trial write only if there is a new error or a new mount.
         if (state := (directory.stat().st_ino, errors)) == self._checked:
             return self.problem
         try:

@@ -51,6 +51,7 @@ async def _is_served(context: AttachmentContext, volume_id: int, entry: Mount) -
 
 
 async def _detach_devices(entry: Mount, *, force: bool) -> None:
+    """Detach the loop devices whose backing file is the volume's file on this mount."""
     file = loop.BackingFile(entry.device, FILE_INODE)
     for device in loop.find_candidates(entry.target / FILE_NAME):
         if await asyncio.wait_for(asyncio.to_thread(loop.backing_file, device), _CALL_TIMEOUT) == file:
@@ -64,6 +65,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
     is detached only if its backing file is on one of our mounts, since another mount namespace may have a file with the
     same path.
     """
+    # The volumes whose mount cannot be removed. They keep their descriptor and their directory.
     busy: set[int] = set()
     volumes = context.config.volumes
     for entry in mounts():
@@ -74,7 +76,8 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
             lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
             # Without an abort its users would hang forever, and so would every sync(2).
             if lost:
-                fuse_abort.abort(entry.device[1])
+                _major, connection = entry.device
+                fuse_abort.abort(connection)
             await _detach_devices(entry, force=lost)
             await unmount(entry.target, lazy=lost, deadline=_CALL_TIMEOUT)
             _log.warning(

@@ -107,6 +107,7 @@ class FileMount(SupervisedProcess):
             finally:
                 os.close(descriptor)
             self._observe(await self.process.wait_ready(self._config.open_timeout))
+            # The FUSE parameters have been negotiated by now, and a successor needs them from the keeper.
             await self._keeper.store(self._keeper_key, self._keeper_blob())
             self._save(served=True)
         except BaseException:
@@ -144,6 +145,8 @@ class FileMount(SupervisedProcess):
                 where=self.where,
                 todo="Unmount that path too",
             )
+        # After the last unmount, the data process flushes and exits, and the supervision loop removes the rest. That
+        # cannot happen if the mount has failed or is still mounted somewhere.
         if self._failure is None and not (force and self.find_mounts()):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._gone.wait(), STOP_TIMEOUT if force else _FLUSH_TIMEOUT)
@@ -196,6 +199,7 @@ class FileMount(SupervisedProcess):
         )
 
     async def _supervision_loop(self) -> None:
+        """Supervise the data process until it has finished or the mount is lost, and then remove the mount."""
         await super()._supervision_loop()
         self.released = self._failure is None
         # A lost mount stays in place until the user unmounts it. Otherwise applications would write to the directory
@@ -236,7 +240,8 @@ class FileMount(SupervisedProcess):
                 self._save(served=False)
         found = self.find_mounts()
         if found:
-            fuse_abort.abort(found[0].device[1])
+            _major, connection = found[0].device
+            fuse_abort.abort(connection)
         for process in [self.process] if self.process is not None else await self._find_processes():
             if not self.released:
                 process.kill()

@@ -162,6 +162,7 @@ class Acquire(BaseOperation[Done], tag="acquire"):
 
 Operation = Ping | WaitReady | Prepare | Resume | Stop | Go | GetDescriptor | Resize | Acquire
 
+# Each operation's class by its name, and its reply type, which is the type argument of its base class.
 _OPERATIONS = {each.__struct_config__.tag: each for each in get_args(Operation)}
 _REPLY_TYPES = {each: get_args(each.__orig_bases__[0])[0] for each in get_args(Operation)}
 

@@ -67,4 +67,5 @@ def listen(path: str) -> socket.socket:
 
 def peer_pid(connection: socket.socket) -> int:
     """Return the PID of the peer, or 0 if the peer is not visible in this PID namespace."""
+    # struct ucred has three 32-bit fields, of which the PID is the first.
     return int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], "little")

@@ -15,6 +15,7 @@ def _read_scheduler_stats(pid: int) -> tuple[bool, float, float]:
     """Return whether the main thread is runnable, and the seconds that it has spent on a CPU and in the run queue."""
     try:
         ran, waited, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text().split())
+        # The state is the first field after the process's name, which is in parentheses.
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     # The process has exited, or the kernel does not provide scheduler statistics.
     except (OSError, ValueError):

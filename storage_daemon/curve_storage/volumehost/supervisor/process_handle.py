@@ -50,6 +50,12 @@ _LOG_TAIL = 2048
 """Bytes of the log file that are quoted when a process exits during startup."""
 
 
+# Positions among the fields of /proc/PID/stat that follow the name.
+_STAT_PARENT = 1
+_STAT_FLAGS = 6
+_PF_EXITING = 4
+
+
 class DataProcess:
     """A handle for a running data process.
 
@@ -158,7 +164,7 @@ class DataProcess:
         if self._child is not None:
             return True
         try:
-            return int(Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[1]) == os.getpid()
+            return _stat_field(Path(f"/proc/{self.pid}/stat").read_text(), _STAT_PARENT) == os.getpid()
         except OSError:
             return False
 
@@ -255,6 +261,7 @@ class DataProcess:
         The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`.
         """
         hang_timer = HangTimer(self.pid, self._clock)
+        # A process gets more time for its first answer, because it may still be loading its code.
         allowed = max(_STARTUP_TIMEOUT, hang_timeout)
         while self.alive:
             try:
@@ -335,16 +342,22 @@ def has_running_process(directory: Path) -> bool:
     """
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if Path(os.readlink(process / "fd" / "1")).parent == directory.resolve() and not is_exiting(
-                (process / "stat").read_text()
-            ):
+            stdout = Path(os.readlink(process / "fd" / "1"))
+            if stdout.parent == directory.resolve() and not is_exiting((process / "stat").read_text()):
                 return True
     return False
 
 
 def is_exiting(stat: str) -> bool:
     """Return whether the content of /proc/PID/stat shows a process that is exiting (PF_EXITING)."""
-    return bool(int(stat.rpartition(")")[2].split()[6]) & 4)
+    return bool(_stat_field(stat, _STAT_FLAGS) & _PF_EXITING)
+
+
+def _stat_field(stat: str, position: int) -> int:
+    """Return a number from the content of /proc/PID/stat, counting from the field after the process's name."""
+    # The name is in parentheses, and can contain any character.
+    _, _, after_name = stat.rpartition(")")
+    return int(after_name.split()[position])
 
 
 async def _kill_unresponsive(control: Path, clock: Clock) -> None:

@@ -1,6 +1,11 @@
 """Supervise the data process of a volume or mount: monitor it, replace it, adopt it after a restart, upgrade it.
 
 The keeper holds the descriptor of the FUSE connection, so that each new data process can take the connection over.
+
+A data process is replaced in one of two ways. In a *takeover*, it has died, and a new one continues its connection. In
+a *live upgrade*, the new one first opens the volume on *standby* while the old one still serves. To *adopt* a process
+is to supervise one that an earlier volume host has started. The *facts* of a connection are the parameters that FUSE
+has negotiated, which every later process needs.
 """
 
 from __future__ import annotations
@@ -123,6 +128,7 @@ class SupervisedProcess(ABC):
         self.where = where
         self._keeper_key = keeper_key
         self._session_facts: SessionParameters | None = None
+        # Why the volume or mount has failed for good, after which no data process is started for it.
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
         self._log = logs.get("supervisor").bind(path=where)
@@ -263,11 +269,13 @@ class SupervisedProcess(ABC):
         """
         until = self._clock.monotonic() + _KEEPER_TIMEOUT
         for process in found:
+            # `sync_keeper` fetches the descriptor from the current process.
             self.process = process
             while True:
                 try:
                     await self.sync_keeper(await self._keeper.names())
                 except (CurveError, OSError) as error:
+                    # Wait for a keeper that is restarting. After any other error, try the next process.
                     if getattr(error, "where", "") == str(self._keeper.path) and self._clock.monotonic() < until:
                         await asyncio.sleep(0.2)
                         continue
@@ -301,6 +309,7 @@ class SupervisedProcess(ABC):
         return False
 
     def _on_report(self, report: Report) -> None:
+        """Handle the reply to one of the regular pings."""
         self._observe(report)
         # A data process has no health endpoint of its own.
         relay_reports(
@@ -340,6 +349,7 @@ class SupervisedProcess(ABC):
                     # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
                     self._log.info("data process was stopped together with the volume host", pid=process.pid)
                     with idle():
+                        # Wait until this task is cancelled.
                         await asyncio.Event().wait()
                 if process.alive:
                     self._log.error(

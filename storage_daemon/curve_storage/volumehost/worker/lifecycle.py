@@ -6,6 +6,9 @@ SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as
 
 A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
 Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits (`saved_requests`).
+
+The *facts* of a connection are the parameters that FUSE has negotiated. A process is an *orphan* if the volume host
+that started it has exited before it began to serve.
 """
 
 from __future__ import annotations
@@ -157,6 +160,12 @@ class Worker(ABC):
             return 128 + signal.SIGTERM
         return 1 if self._stage is WorkerStage.FAILED else 0
 
+    @property
+    def _root(self) -> Path:
+        """The volume host's root directory. The control socket is in `volumes/<id>` or `mounts/<id>` below it."""
+        control: Path = self._arguments.control
+        return control.parents[2]
+
     def _on_sigterm(self) -> None:
         if self._termination is None:
             self._termination = asyncio.get_running_loop().create_task(self._terminate())
@@ -184,7 +193,7 @@ class Worker(ABC):
             if self._stage is not WorkerStage.STOPPING and not self._finished.is_set():
                 is_serving = self._stage is WorkerStage.SERVING
                 await self._stop()
-                keeper = self._arguments.control.parents[2] / "keeper.sock"
+                keeper = self._root / "keeper.sock"
                 if is_serving and _is_connection_alive(self._arguments.descriptor) and _is_refused(keeper):
                     self._end_connection()
 
@@ -198,9 +207,9 @@ class Worker(ABC):
             "volume host exited while this data process was starting; keeping the FUSE connection open but idle"
         )
         self._stage = WorkerStage.STANDBY
-        # The `state` module describes the directory layout.
+        # The time runs only while a volume host is listening, because no other can ask for the descriptor.
         left = _ORPHAN_TIMEOUT
-        host = self._arguments.control.parents[2] / "host.sock"
+        host = self._root / "host.sock"
         while left > 0 and _is_connection_alive(self._arguments.descriptor):
             await asyncio.sleep(_RETRY_INTERVAL)
             left = left - _RETRY_INTERVAL if _is_listening(host) else _ORPHAN_TIMEOUT

@@ -61,6 +61,7 @@ def take(directory: Path, cipher: FileCipher | None = None) -> list[bytes]:
     requests = []
     start = 0
     while start + abi.IN_HEADER.size <= len(data):
+        # A FUSE request starts with its length, and `save` has put one in front of each encrypted request.
         length = abi.IN_HEADER_START.unpack_from(data, start)[0]
         if length < abi.IN_HEADER.size or start + length > len(data):
             break

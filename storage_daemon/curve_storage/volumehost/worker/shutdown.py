@@ -52,4 +52,5 @@ def release_mounts_last() -> None:
     the mount namespace postpones that until all files are closed.
     """
     with suppress(OSError):
+        # The descriptor is deliberately never closed.
         os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
