@@ -11,5 +11,6 @@ routes while the MDS is unavailable.
 - `sequence`: the sequence numbers that make retried mutations apply exactly once.
 - `stall_monitor`: reporting what stalled I/O is waiting for.
 - `token_bucket`: rate limits.
+- `backups`, `replications`: the client of the snapshotclone service, which makes backups and replicates volumes.
 - `metadata_backup`: backup and restore of the cluster's metadata through the MDS.
 """

@@ -118,6 +118,7 @@ class _LocatingChannel:
                     return await channel.unary_unary(method, **codec)(request, timeout=deadline - loop.time())
             except aio.AioRpcError as failure:
                 error = from_rpc_error(failure, where=where)
+            # An Unavailable error with another `where` is the service's own answer, and not a failure to reach it.
             is_failover = isinstance(error, NotLeader) or (isinstance(error, Unavailable) and error.where == where)
             if not is_failover or deadline - loop.time() < 4 * _POLL_SECONDS:
                 raise error

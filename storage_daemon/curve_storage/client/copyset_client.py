@@ -7,6 +7,9 @@ first attempt costs one coroutine frame in the caller's task, with no timer or t
 A watchdog checks requests that have been in flight for half a second. It asks the copyset's members for the current
 leader and redirects the requests if the leader has changed. Failover therefore does not wait for a timeout, and a
 leader that is merely slow does not receive duplicates.
+
+Start reading at `CopysetClient.call`. A *route* is the cached members and leader of a copyset (see `routing`). The
+*session* provides the access token. Its *generation* rises each time that it is reopened at the MDS.
 """
 
 from __future__ import annotations
@@ -377,6 +380,7 @@ class CopysetClient:
                 elif isinstance(error, Unavailable):
                     self._health.record_connection_failure(pending.address)
                 else:
+                    # The server answered, but may no longer hold the copyset, so force a refresh of the member list.
                     pending.route.refreshed_at = float("-inf")
                 await self._find_leader(pending, error)
             case RetryDecision.AUTHENTICATE:
@@ -401,11 +405,13 @@ class CopysetClient:
             self._router.search(pending.route, self._pool)
 
     async def _follow_redirect(self, pending: PendingRequest, error: CurveError) -> None:
+        """Handle NotLeader. Return at once if it names a usable leader, and otherwise after a search for one."""
         leader = int(error.leader) if isinstance(error, NotLeader) and error.leader.isdigit() else 0
         if leader and leader not in pending.route.members:
             # The leader is a member that this client does not know, so force a refresh of the member list.
             pending.route.refreshed_at = float("-inf")
         if self._router.redirect(pending.route, pending.member_id, leader):
+            # Members with outdated information can name each other, so limit the redirects in a row.
             pending.redirects += 1
             if pending.redirects <= MAX_REDIRECTS:
                 return
@@ -415,6 +421,7 @@ class CopysetClient:
         await self._find_leader(pending, error)
 
     async def _find_leader(self, pending: PendingRequest, error: CurveError) -> None:
+        """Search for the leader. Return at once if another usable one is found, and otherwise after a backoff."""
         await asyncio.wait({self._router.search(pending.route, self._pool)})
         leader = pending.route.leader
         if (
@@ -428,6 +435,7 @@ class CopysetClient:
         await self._wait(pending, error, f"a leader of {pending.route}; {asked}", cap=0.25)
 
     async def _authenticate(self, pending: PendingRequest, generation: int, error: CurveError) -> None:
+        """Renew the session's token. Back off unless that gives a new token in one of the first two attempts."""
         token = self._session.token
         try:
             await self._session.renew_or_reopen(generation)
@@ -440,6 +448,7 @@ class CopysetClient:
         await self._wait(pending, error, f"a capability token: {error}")
 
     async def _wait(self, pending: PendingRequest, error: CurveError, reason: str, cap: float = 1.0) -> None:
+        """Sleep for the request's next backoff. The first call for a request sets its limit to `cap` seconds."""
         if pending.key == 0:
             pending.key = self.next_key()
         if pending.backoff is None:
@@ -480,9 +489,9 @@ class CopysetClient:
         for pending in list(self._pending):
             if pending.route is not route:
                 continue
-            if (route.leader and pending.member_id != route.leader) or route.members.get(
-                pending.member_id
-            ) != pending.address:
+            has_other_leader = route.leader != 0 and route.leader != pending.member_id
+            has_other_address = route.members.get(pending.member_id) != pending.address
+            if has_other_leader or has_other_address:
                 self._redirect_attempt(pending)
 
     def _redirect_attempt(self, pending: PendingRequest) -> None:

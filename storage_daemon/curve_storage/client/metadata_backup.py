@@ -74,5 +74,6 @@ async def wait_until_restored(mds: MdsClient, on_step: Callable[[str], None]) ->
             if not error.retryable:
                 raise
             step = error.what
-        if last_step != (last_step := step):
+        if step != last_step:
+            last_step = step
             on_step(step)

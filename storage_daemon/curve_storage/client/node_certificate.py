@@ -65,6 +65,7 @@ def store(directory: Path, cert: bytes, key: bytes) -> None:
             (own / name).touch(mode=0o600)
             (own / name).write_bytes(content)
             _sync(own / name)
+        # A link cannot be overwritten, so create the new one elsewhere and rename it over the old one.
         (own / _CURRENT).symlink_to(own.name)
         _sync(own)
         os.replace(own / _CURRENT, directory / _CURRENT)

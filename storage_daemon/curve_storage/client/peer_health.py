@@ -43,10 +43,14 @@ class PeerHealth:
     def unreachable_seconds(self, address: str) -> float:
         """Return the seconds for which a server has not replied to probes, or 0 if it replied to the last one."""
         outage = self._outages.get(address)
-        return self._clock.monotonic() - outage[0] if outage is not None else 0.0
+        if outage is None:
+            return 0.0
+        since, _last = outage
+        return self._clock.monotonic() - since
 
     def record_success(self, address: str) -> None:
         """Record that a server is serving requests, and clear its failures."""
+        # This runs for every request. The tables are usually empty, and testing that is cheaper than a lookup.
         if self._outages:
             self._outages.pop(address, None)
         if self._timeouts:

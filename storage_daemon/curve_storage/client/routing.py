@@ -65,9 +65,9 @@ class Route:
             return self.leader, address
         if not self.members:
             return 0, ""
-        candidates = [item for item in self.members.items() if not health.is_avoided(item[1])] or list(
-            self.members.items()
-        )
+        members = list(self.members.items())
+        responsive = [(member_id, address) for member_id, address in members if not health.is_avoided(address)]
+        candidates = responsive or members
         self._round_robin += 1
         return candidates[self._round_robin % len(candidates)]
 
@@ -131,6 +131,7 @@ class Router:
             if route.leader not in members:
                 route.leader = copyset.leader if copyset.leader in members else 0
             for member_id, address in members.items():
+                # The member has moved, which also concerns the other copysets that it belongs to.
                 if before.get(member_id, address) != address:
                     self._background.spawn(self._update_address(route, member_id, before[member_id], address, pool))
             if before and before != members:
@@ -161,6 +162,7 @@ class Router:
         await self.reachability.close()
 
     async def _search(self, route: Route, pool: ChannelPool) -> None:
+        """Ask all members for the leader and update the route. Report a leader that only the others can reach."""
         before = route.leader
         if self._clock.monotonic() - route.refreshed_at >= REFRESH_INTERVAL:
             refresh = self._background.spawn(self._refresh(route, pool))
@@ -169,6 +171,7 @@ class Router:
                 await asyncio.wait({refresh})
         members = self._query_all(route, pool)
         pending = set(members)
+        # `reached` collects the members that have replied, and `named` says whether one of them knew a leader.
         reached = set[int]()
         named = False
         while pending:

@@ -86,6 +86,7 @@ class SequenceAllocator:
     @property
     def low(self) -> int:
         """The low-water mark: the lowest sequence number of an unfinished write, or else the next number."""
+        # The first key is the lowest.
         for seq in self._pending:
             return seq
         return self._next

@@ -20,6 +20,7 @@ class StallMonitor:
     def __init__(self, clock: Clock, where: str) -> None:
         self._clock = clock
         self._where = where
+        # The monotonic time since which each request has waited, by its key.
         self._waiting: dict[int, float] = {}
         self._reason = ""
         self._stalled_since: float | None = None

@@ -188,6 +188,7 @@ class EtcdElection:
                 raise
 
     async def _campaign_once(self) -> bool:
+        """Join the election with a new lease and wait to be first. Return False if the lease is lost before that."""
         await self._withdraw("a new campaign")
         sent = self._clock.monotonic()
         lease = self._lease = await self._client.grant(self._ttl)
@@ -241,10 +242,12 @@ class EtcdElection:
         min_timeout = lease.ttl / 5
         max_timeout = lease.ttl / 2
         interval = lease.ttl / 3
+        # `attempt` is the timeout of one renewal, and `interval` the pause before it. Both adapt to how etcd responds.
         attempt = min_timeout
         renewed = 0
 
         def choose_pause() -> float:
+            """Return the usual pause, or a shorter one if a whole attempt would not fit before the deadline."""
             now = clock.monotonic()
             return min(seconds_to_next_tick(interval, now), max(self._deadline - attempt - now, min_timeout / 10))
 
@@ -270,7 +273,8 @@ class EtcdElection:
             attempt = min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
             renewed += 1
             resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
-            if (resumed or not renewed % 2) and (self._checking is None or self._checking.done()):
+            is_check_due = resumed or renewed % 2 == 0
+            if is_check_due and (self._checking is None or self._checking.done()):
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
 
         # The lease would expire during a backoff, so an unexpected error ends this task and with it the leadership.
@@ -295,6 +299,7 @@ class EtcdElection:
             self.abandon(f"the renewal of the lease has failed with {error!r}")
 
     def _should_give_up(self, lease: EtcdLease) -> bool:
+        """Return whether the lease is known to be lost, or has been in doubt for too long."""
         return self._lost.is_set() or self._clock.monotonic() >= self._deadline + MAX_DOUBT_TTLS * lease.ttl
 
     def _extend(self, deadline: float) -> bool:
@@ -338,6 +343,7 @@ class EtcdElection:
         await self._withdraw("resigned")
 
     async def _withdraw(self, reason: str) -> None:
+        """Stop leading or campaigning, end the background tasks, and revoke the lease, which deletes our key."""
         self.abandon(reason)
         self._revision = 0
         tasks = [task for task in (self._renewing, self._checking, self._following) if task is not None]

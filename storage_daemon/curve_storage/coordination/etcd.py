@@ -11,7 +11,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from aetcd import rpc
@@ -64,6 +64,13 @@ _seconds = metrics.histogram("curve_etcd_seconds", "Duration of successful etcd 
 _failures = metrics.counter("curve_etcd_failures_total", "Requests to an etcd member that failed or timed out")
 
 
+class _Target(NamedTuple):
+    """A parsed endpoint."""
+
+    address: str
+    uses_tls: bool
+
+
 class Stubs:
     """The gRPC channel and stubs for one etcd member. `stamp` is the version of the TLS files it was created with."""
 
@@ -90,6 +97,7 @@ class EtcdClient:
         self._deadline = deadline
         self._attempt = attempt
         self._targets = [_parse_endpoint(endpoint, config) for endpoint in config.endpoints]
+        # The connection to each target, once it is used. `_current` is the position of the one that gets requests.
         self._members: list[Stubs | None] = [None] * len(self._targets)
         self._current = random.randrange(len(self._targets))
         self._background = TaskSet()
@@ -115,7 +123,8 @@ class EtcdClient:
         before = dict(zip(self._targets, self._members, strict=True))
         current = self._targets[self._current]
         self._config = self._config.model_copy(update={"endpoints": endpoints})
-        self._targets, self._members = targets, [before.pop(target, None) for target in targets]
+        self._targets = targets
+        self._members = [before.pop(target, None) for target in targets]
         self._current = targets.index(current) if current in targets else 0
         for stubs in before.values():
             if stubs is not None:
@@ -165,6 +174,7 @@ class EtcdClient:
     async def _pages(
         self, prefix: bytes, page: int, revision: int, deadline: float | None, attempt: float | None
     ) -> AsyncIterator[Any]:
+        """Yield etcd's replies for a range, all at `revision`, or at that of the first reply if it is 0."""
         start = self._prefix + prefix
         end = prefix_end(start)
         while True:
@@ -176,9 +186,10 @@ class EtcdClient:
                 return
             last = bytes(reply.kvs[-1].key)
             if last < start:
-                where = f"etcd {self._targets[self._current][0]}"
+                where = f"etcd {self._targets[self._current].address}"
                 self.fail_over(self._current)
                 raise Corruption(f"etcd returned the key {last!r} out of order", where=where, todo="Read again")
+            # This is the smallest key after `last`.
             start = last + b"\0"
 
     async def get_from_each(self, key: bytes) -> list[tuple[str, KeyValue]]:
@@ -326,7 +337,11 @@ class EtcdClient:
         deadline: float | None = None,
         attempt: float | None = None,
     ) -> Any:
-        """Send a request to the last working member, and fail over to the others until the deadline."""
+        """Send a request to the last working member, and fail over to the others until the deadline.
+
+        `method` selects the gRPC method from a member's stubs. See `txn` for `repeatable`, and the class for `deadline`
+        and `attempt`.
+        """
         loop = asyncio.get_running_loop()
         limit = self._deadline if deadline is None else deadline
         attempt_timeout = self._attempt if attempt is None else attempt
@@ -373,7 +388,7 @@ class EtcdClient:
             if remaining <= 0.05:
                 raise Unavailable(
                     f"etcd did not answer within {limit:g} s ({error.what})",
-                    where=", ".join(target[0] for target in self._targets),
+                    where=", ".join(target.address for target in self._targets),
                     todo="Check that a majority of the etcd members are running and that their addresses are correct",
                 )
             # Wait only after each member has been tried.
@@ -466,7 +481,7 @@ def _translate(error: aio.AioRpcError, address: str) -> CurveError:
     return from_rpc_error(error, where)
 
 
-def _parse_endpoint(endpoint: str, config: EtcdConfig) -> tuple[str, bool]:
+def _parse_endpoint(endpoint: str, config: EtcdConfig) -> _Target:
     scheme, separator, address = endpoint.rpartition("://")
     address = address.rstrip("/")
     host, colon, port = address.rpartition(":")
@@ -474,7 +489,7 @@ def _parse_endpoint(endpoint: str, config: EtcdConfig) -> tuple[str, bool]:
     if not (has_valid_scheme and host and colon and port.isdigit()):
         raise InvalidArgument(f"{endpoint!r} is not an etcd endpoint", todo="Use host:port or https://host:port")
     uses_tls = scheme == "https" if separator else config.tls is not None
-    return address, uses_tls
+    return _Target(address, uses_tls)
 
 
 _TARGETS = {"create": "CREATE", "mod": "MOD", "version": "VERSION", "value": "VALUE"}

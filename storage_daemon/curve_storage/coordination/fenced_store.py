@@ -1,6 +1,7 @@
 """etcd transactions that only the current leader can commit, each at most once.
 
-A commit is one transaction with three conditions:
+Each commit in progress occupies a *slot*, which is an etcd key in which it records its ID. A commit is one transaction
+with three conditions:
 
 1. The leader's election key still has its create revision.
 2. The commit's slot still holds the ID of the previous commit in that slot, which the transaction replaces with its own
@@ -24,6 +25,7 @@ from curve_storage.errors import Aborted, CurveError, InvalidArgument, NotFound,
 
 _SLOTS = 64
 MAX_COMMIT_OPERATIONS = MAX_TXN_OPERATIONS - 1
+"""One operation of each transaction is needed to record the commit's ID in its slot."""
 
 
 class FencedStore:
@@ -36,7 +38,9 @@ class FencedStore:
         self._client = client
         self._election = election
         self._deadline = deadline
+        # The election term to which `_slots` and `_newest` belong.
         self._term = 0
+        # The ID of the last commit in each slot that has been used.
         self._slots: dict[int, bytes] = {}
         self._free = list(range(_SLOTS))
         self._slot_semaphore = asyncio.Semaphore(_SLOTS)
@@ -79,13 +83,13 @@ class FencedStore:
         commit_id = b"%d.%d" % (term, self._count)
         key = election.commit_key(slot)
         previous = self._slots.get(slot)
-        condition = Compare.absent(key) if previous is None else Compare.equals(key, previous)
+        slot_unchanged = Compare.absent(key) if previous is None else Compare.equals(key, previous)
         revision, newest_slot = self._newest
         not_rolled_back = Compare(election.commit_key(newest_slot), "mod", ">", revision - 1)
         mark = self._client.put_operation(key, commit_id, election.lease_id)
         try:
             result = await self._client.submit(
-                [guard, condition, not_rolled_back],
+                [guard, slot_unchanged, not_rolled_back],
                 [*operations, mark],
                 otherwise_get=[guard.key, key],
                 repeatable=True,
@@ -123,6 +127,7 @@ class FencedStore:
         )
 
     def _done(self, term: int, slot: int, commit_id: bytes, revision: int) -> int:
+        """Remember a successful commit for the conditions of later ones, and return its revision."""
         if self._term == term:
             self._slots[slot] = commit_id
             self._newest = max(self._newest, (revision, slot))

@@ -30,13 +30,15 @@ class KeepAliveStream:
             async with asyncio.timeout(timeout), self._lock:
                 if self._stream is None or self._stub is not stub:
                     self.close()
-                    self._stub, self._stream = stub, stub.LeaseKeepAlive(metadata=metadata)
+                    self._stream = stub.LeaseKeepAlive(metadata=metadata)
+                    self._stub = stub
                 try:
                     await self._stream.write(request)
                     reply = await self._stream.read()
                     if reply is aio.EOF:
                         raise Unavailable("cannot renew the etcd lease: the keep-alive stream ended")
                 except BaseException:
+                    # A late reply on this stream would be mistaken for that of the next renewal.
                     self.close()
                     raise
                 return reply

@@ -48,6 +48,7 @@ async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
 
     Raises Unavailable.
     """
+    # The key does not matter. A linearizable read moves the client to a member that is up to date.
     await client.get(b"snapshot")
     stubs = client.member(client.current)
     call = stubs.maintenance.Snapshot(rpc.SnapshotRequest(), timeout=_TIMEOUT_SECONDS, metadata=METADATA)
@@ -76,16 +77,17 @@ def read(file: File, prefix: bytes, *, where: str, checksum: bool = True) -> dic
 
 
 def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
+    # A database consists of whole pages, so a remainder is a checksum and is verified even if none is required.
     if checksum or len(file) % 512:
         _verify(file)
-    size, root = _newest_meta(file)
-    bucket = next((value for key, value in _walk(file, size, root * size) if key == b"key"), None)
+    page_size, root = _newest_meta(file)
+    bucket = next((value for key, value in _walk(file, page_size, root * page_size) if key == b"key"), None)
     if bucket is None:
         raise ValueError("the database has no key bucket")
     page = _BUCKET.unpack_from(bucket)[0]
     found: dict[bytes, bytes] = {}
     # A small bucket has no page of its own, and is stored inline after its header.
-    revisions = _walk(file, size, page * size) if page else _walk(bucket, size, _BUCKET.size)
+    revisions = _walk(file, page_size, page * page_size) if page else _walk(bucket, page_size, _BUCKET.size)
     for revision, value in revisions:
         pair = rpc.KeyValue.FromString(value)
         if len(revision) > _REVISION_KEY_SIZE:
@@ -106,37 +108,39 @@ def _verify(file: File) -> None:
 
 def _newest_meta(file: File) -> tuple[int, int]:
     """Return the page size and root page of a bbolt database, from the newer of its two meta pages that is intact."""
-    _magic, _version, size, *_ = _META.unpack_from(file, _PAGE.size)
+    _magic, _version, page_size, *_ = _META.unpack_from(file, _PAGE.size)
     metas = []
-    for start in (_PAGE.size, size + _PAGE.size):
+    for start in (_PAGE.size, page_size + _PAGE.size):
         magic, version, _, _, root, _, _, pages, transaction, stored = _META.unpack_from(file, start)
         if (magic, version, stored) == (_MAGIC, _VERSION, _fnv(file[start : start + _META.size - 8])):
             metas.append((transaction, root, pages))
     if not metas:
         raise ValueError("the file has no valid bbolt header")
     _, root, pages = max(metas)
-    if pages * size > len(file):
+    if pages * page_size > len(file):
         raise ValueError("the file is truncated")
-    return size, root
+    return page_size, root
 
 
 def _fnv(data: bytes) -> int:
+    """Return the 64-bit FNV-1a hash of `data`, which is the checksum of a bbolt meta page."""
     value = 0xCBF29CE484222325
     for byte in data:
         value = (value ^ byte) * 0x100000001B3 % (1 << 64)
     return value
 
 
-def _walk(file: File, size: int, start: int, depth: int = 0) -> Iterator[tuple[bytes, bytes]]:
+def _walk(file: File, page_size: int, start: int, depth: int = 0) -> Iterator[tuple[bytes, bytes]]:
     """Yield, in order, the key-value pairs of the bbolt B+ tree whose root page is at byte offset `start`."""
     _, flags, count, _ = _PAGE.unpack_from(file, start)
     if flags not in (_BRANCH, _LEAF) or depth > _MAX_TREE_DEPTH:
         raise ValueError("the database pages are damaged")
     for number in range(count):
+        # Branch and leaf elements have the same size. Their `position` counts from the element itself.
         at = start + _PAGE.size + number * _LEAF_ELEMENT.size
         if flags == _BRANCH:
             _key_position, _key_length, child_page = _BRANCH_ELEMENT.unpack_from(file, at)
-            yield from _walk(file, size, child_page * size, depth + 1)
+            yield from _walk(file, page_size, child_page * page_size, depth + 1)
         else:
             _, position, key_length, value_length = _LEAF_ELEMENT.unpack_from(file, at)
             key_end = at + position + key_length

@@ -58,6 +58,7 @@ class SlabPool:
         self._current = self._free.pop()
         self._slabs = slabs
         self.extra_slabs = 0
+        # The buffer that `next_buffer` has handed out, or None if the next call must find one.
         self._buffer: memoryview | None = self._current.view[: self._request_size]
 
     def next_buffer(self) -> memoryview | None:
@@ -94,6 +95,7 @@ class SlabPool:
         return slab.view[slab.start : slab.start + self._request_size]
 
     def _on_released(self, slab: _Slab) -> None:
+        """Count the release of a lease, and make the slab's space available again if it was the last one."""
         slab.leases -= 1
         if slab.leases == 0:
             if slab is not self._current:
@@ -101,6 +103,8 @@ class SlabPool:
                 if len(self._free) < self._slabs - 1:
                     self._free.append(slab)
                 else:
+                    # There are enough idle slabs, so this one is dropped, which frees its memory.
                     self.extra_slabs -= 1
             elif self._buffer is None:
+                # The current slab can start over only if no buffer at its old offset has been handed out.
                 slab.start = 0

@@ -47,6 +47,7 @@ def encode_entries(entries: Sequence[DirectoryEntry], offset: int, limit: int) -
     """Encode as many whole directory entries as fit in `limit` bytes. `offset` is the index of the first entry."""
     out = bytearray()
     for index, entry in enumerate(entries, offset + 1):
+        # Each record has the index of the next entry, and the file type, which is the top four bits of the mode.
         record = abi.DIRENT.pack(entry.inode, index, len(entry.name), entry.mode >> 12) + entry.name
         record += bytes(-len(record) % 8)
         if len(out) + len(record) > limit:

@@ -9,6 +9,11 @@ Kernels before Linux 6.9 cannot resend. On those, the session remembers each req
 process that exits in an orderly way can pass the rest to its successor (`give_up_unanswered`, `start`). The kernel
 accepts a reply from any process that has the descriptor. After a crash, the successor fails the lost requests. It tries
 all recent request IDs, and the older ones that its predecessor has reported (`on_long_running`).
+
+Start reading at `_read_requests`. A read or write takes the *fast path* if the file system accepts it there, and then
+completes through a callback. Every other request runs as a coroutine. Two terms concern old kernels only: a request
+is *kept* while this process holds a copy of it, and *inherited* if it came from the previous process's copies. On any
+kernel, a request is *withheld* if it is deliberately left unanswered for the next process.
 """
 
 from __future__ import annotations
@@ -48,8 +53,10 @@ _MAX_BATCH: Final = 32
 _MAX_BUSY_POLLS: Final = 60
 # How many times busy polling is skipped after it found no request.
 _BUSY_POLL_COOLDOWN: Final = 2
+_OUT_HEADER_SIZE: Final = 16
+_WRITE_REPLY_SIZE: Final = 24
 _IN_HEADER_SIZE: Final = 40
-"""The size of `abi.IN_HEADER`, as a literal, which compiled code inlines."""
+"""The sizes of `abi.OUT_HEADER`, `abi.WRITE_REPLY` and `abi.IN_HEADER`, as literals, which compiled code inlines."""
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -149,6 +156,7 @@ class FuseSession:
         self._is_inherited = False
         self._ops = ops
         self._handlers = {**HANDLERS, **ops.handlers}
+        # The opcodes of the requests that are not answered, or dropped, as soon as they are read.
         self._answered_later = {_READ, _WRITE, *self._handlers}
         self._now = clock.monotonic
         self._on_negotiated = on_negotiated
@@ -161,11 +169,14 @@ class FuseSession:
         self._inflight: dict[int, _RunningRequest] = {}
         """The requests in progress, by ID."""
         self._run_eagerly = ops.run_eagerly
+        # How often reading has paused for lack of buffers. It tells `_grow_if_starved` whether the pause is the same.
         self._pauses = 0
         self._polls_to_skip = 0
         # Whether several requests were in progress when the last batch had been read.
         self._is_concurrent = False
+        # The requests that are being cancelled because of an INTERRUPT, and must be answered with EINTR.
         self._interrupted: set[int] = set()
+        # The requests of a previous process that were still running when the first new one arrived.
         self._pending_resent: set[int] = set()
         # Whether a request has arrived that was not resent.
         self._seen_new_request = False
@@ -334,7 +345,7 @@ class FuseSession:
         if the request was not interrupted. Otherwise it sends the INTERRUPT again, which this process needs anyway.
         """
         try:
-            os.write(self._fd, _out_header(16, -errno.EAGAIN, fuse_request_id | abi.INTERRUPT_BIT))
+            os.write(self._fd, _out_header(_OUT_HEADER_SIZE, -errno.EAGAIN, fuse_request_id | abi.INTERRUPT_BIT))
         except OSError as error:
             return error.errno == errno.EINVAL
         return True
@@ -353,6 +364,7 @@ class FuseSession:
         now = self._now
         inflight = self._inflight
         ops = self._ops
+        # `taken` counts the requests of this batch, and `tries` the empty reads since the last one.
         taken = tries = 0
         while taken < _MAX_BATCH:
             space = pool.next_buffer()
@@ -494,6 +506,7 @@ class FuseSession:
         return request
 
     def _dispatch(self, opcode: int, fuse_request_id: int, ino: int, body: memoryview) -> None:
+        """Start or answer a request other than READ and WRITE."""
         handler = self._handlers.get(opcode)
         if handler is not None:
             started = self._now()
@@ -659,6 +672,7 @@ class FuseSession:
             self._idle.set_result(None)
 
     def _handle_failure(self, fuse_request_id: int, error: BaseException) -> None:
+        """Answer a failed or interrupted request with an error, unless it must be left to the next process."""
         if isinstance(error, asyncio.CancelledError):
             if fuse_request_id not in self._interrupted:
                 # The request was abandoned. It stays unanswered, so that the next process receives it again.
@@ -686,19 +700,19 @@ class FuseSession:
 
     def _send(self, fuse_request_id: int, body: bytes | bytearray | memoryview) -> None:
         try:
-            os.writev(self._reply_fd, (_out_header(16 + len(body), 0, fuse_request_id), body))
+            os.writev(self._reply_fd, (_out_header(_OUT_HEADER_SIZE + len(body), 0, fuse_request_id), body))
         except OSError as error:
             self._on_reply_rejected(error)
 
     def _send_write_reply(self, fuse_request_id: int, size: int) -> None:
         try:
-            os.write(self._reply_fd, _write_reply(24, 0, fuse_request_id, size, 0))
+            os.write(self._reply_fd, _write_reply(_WRITE_REPLY_SIZE, 0, fuse_request_id, size, 0))
         except OSError as error:
             self._on_reply_rejected(error)
 
     def _send_error(self, fuse_request_id: int, number: int) -> None:
         try:
-            os.write(self._reply_fd, _out_header(16, -number, fuse_request_id))
+            os.write(self._reply_fd, _out_header(_OUT_HEADER_SIZE, -number, fuse_request_id))
         except OSError as error:
             self._on_reply_rejected(error)
 
@@ -709,11 +723,12 @@ class FuseSession:
             self._log.error("the kernel rejected a FUSE reply", reason=str(error))
 
     def _request_resend(self) -> None:
+        """Ask the kernel to resend the unanswered requests, or, if it cannot, arrange for them to be failed."""
         if self.parameters is not None and not self.parameters.supports_resend:
             self._must_fail_lost = True
             return
         try:
-            os.write(self._fd, _out_header(16, abi.Notify.RESEND, 0))
+            os.write(self._fd, _out_header(_OUT_HEADER_SIZE, abi.Notify.RESEND, 0))
         except OSError as error:
             self._log.warning(
                 "the kernel refused to resend unanswered FUSE requests",
@@ -735,7 +750,7 @@ class FuseSession:
             if fuse_request_id in self._inflight or fuse_request_id in self._kept_withheld:
                 continue
             try:
-                os.write(self._fd, _out_header(16, -errno.EIO, fuse_request_id))
+                os.write(self._fd, _out_header(_OUT_HEADER_SIZE, -errno.EIO, fuse_request_id))
                 failed += 1
             except OSError:
                 continue

@@ -19,6 +19,7 @@ def cpu_time_if_runnable(tid: int) -> float | None:
         if fields[:1] != [b"R"]:
             return None
         if (exact := directory / "schedstat").exists():
+            # The first field is the CPU time in nanoseconds.
             return int(exact.read_bytes().split()[0]) / 1e9
     except (FileNotFoundError, ProcessLookupError):
         return None

@@ -77,11 +77,13 @@ class Copysets(Generic[MachineT]):
         self._machines = machines
         self._retention = trash_retention
         self.by_group: dict[int, MachineT] = {}
+        # The reason for each damaged replica, by group.
         self.damaged: dict[int, str] = {}
         self.newer: set[int] = set()
         """The IDs of the Raft groups whose files a newer version wrote. They are left untouched and serve no requests.
         """
         self._removing: set[int] = set()
+        # What `preload` has found for each group, until `load` takes it.
         self._preloaded: dict[int, MachineT | Corruption | NewerVersion] = {}
         self._trashed_at: dict[str, float] = {}
         """When this process first saw each trash entry, in monotonic seconds."""
@@ -136,15 +138,18 @@ class Copysets(Generic[MachineT]):
                 host.add_group(group, UnreadableStateMachine(error))
                 continue
             host.add_group(group, machine)
+        await self._check_unknown_directories(known)
+
+    async def _check_unknown_directories(self, known: set[int]) -> None:
+        """Delete, ignore or mark as damaged each directory whose group is not among those that the log knows."""
         for directory in sorted(self.root.iterdir()):
-            named = _group_of(directory)
-            if named is None:
+            group = _group_of(directory)
+            if group is None:
                 log.error(
                     "ignoring an unexpected entry in the copysets directory", path=str(directory),
                     hint="Keep it if a newer version has run here. A replica that is missing is rebuilt from its peers",
                 )  # fmt: skip
                 continue
-            group = named
             if group in known:
                 continue
             if _is_unfinished(directory):
@@ -201,6 +206,7 @@ class Copysets(Generic[MachineT]):
         """Free space that the server can do without. Subclasses that hold such space override this."""
 
     def _finish_installs(self) -> None:
+        """Install the complete Raft snapshots that a crash has left, then delete partial ones and replaced replicas."""
         for directory in sorted(self.root.iterdir()):
             base, _, suffix = directory.name.partition(".")
             if suffix and f".{suffix}" == READY:

@@ -294,9 +294,11 @@ class ReplicaDaemon:
             self.start(introduce())
 
     async def _register_again(self) -> None:
+        """Register a disk that already has an ID, to update its address. A disk of another cluster fails here."""
         self.mark.pending_registrations += 1
         try:
             await self._register()
+            # After a rejection the count stays raised, which keeps the disk's timestamp from advancing.
             self.mark.pending_registrations -= 1
         except FailedPrecondition as error:
             self.failed(error)

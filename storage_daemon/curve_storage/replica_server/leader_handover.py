@@ -9,6 +9,7 @@ broken links cannot make the leadership oscillate.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -48,21 +49,29 @@ class ReachMeta(msgspec.Struct):
     relayed: bool = False
 
 
+class _Report(NamedTuple):
+    """The members that one client can reach, and the monotonic time until which that is assumed."""
+
+    reached: frozenset[int]
+    expires: float
+
+
 class ReachabilityReports:
     """Remembers which members of one copyset each client can reach. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
-        self._reports: dict[str, tuple[frozenset[int], float]] = {}
+        self._reports: dict[str, _Report] = {}
 
     def record(self, client: str, reached: Collection[int], now: float) -> None:
+        """Replace a client's report. If there are too many clients, drop the one that has been silent longest."""
         self._reports.pop(client, None)
         if len(self._reports) >= _MAX_CLIENTS:
             del self._reports[next(iter(self._reports))]
-        self._reports[client] = frozenset(reached), now + REPORT_TTL_SECONDS
+        self._reports[client] = _Report(frozenset(reached), now + REPORT_TTL_SECONDS)
 
     def expire(self, now: float) -> bool:
         """Drop clients' outdated reports of which members they can reach, and return whether any reports remain."""
-        self._reports = {client: reports for client, reports in self._reports.items() if reports[1] > now}
+        self._reports = {client: report for client, report in self._reports.items() if report.expires > now}
         return bool(self._reports)
 
     def unreached(self, members: Collection[int]) -> frozenset[int]:
@@ -75,11 +84,14 @@ class ReachabilityReports:
         Ties go to the voter with the highest match index.
         """
 
+        def count_clients(member: int) -> int:
+            return sum(member in report.reached for report in self._reports.values())
+
         def rank(member: int) -> tuple[int, int]:
-            return sum(member in reached for reached, _ in self._reports.values()), match.get(member, 0)
+            return count_clients(member), match.get(member, 0)
 
         best = max((voter for voter in voters if voter != leader), key=rank, default=0)
-        return best if best and rank(best)[0] > rank(leader)[0] else 0
+        return best if best and count_clients(best) > count_clients(leader) else 0
 
 
 class LeaderHandover:
@@ -127,6 +139,7 @@ class LeaderHandover:
         reports = self._reports[meta.group] = self._reports.pop(meta.group, ReachabilityReports())
         reports.expire(now)
         reports.record(meta.client[:256], meta.reached, now)
+        # Forget the copysets whose reports have all expired. The report that was just added ends this loop.
         while not self._reports[oldest := next(iter(self._reports))].expire(now):
             del self._reports[oldest]
             self._last_transfer_at.pop(oldest, None)

@@ -57,7 +57,11 @@ class ChunkChange:
 
 
 class _Segment(NamedTuple):
-    """A segment of a snapshot. `born` is the lowest version of its chunks, and `packed` their packed list."""
+    """A segment of a snapshot.
+
+    `born` is the volume's snapshot number when it was allocated, cloned or rolled back. `packed` is its list of chunks,
+    as `segment_map.pack` encodes it.
+    """
 
     born: int
     packed: bytes

@@ -46,11 +46,8 @@ class AddressBook:
         member is dropped only if its address now belongs to another.
         """
         owners = {address: member_id for member_id, address in addresses.items()}
-        known = {
-            member_id: at
-            for member_id, at in {**self._known, **addresses}.items()
-            if owners.get(at, member_id) == member_id
-        }
+        merged = {**self._known, **addresses}
+        known = {member_id: at for member_id, at in merged.items() if owners.get(at, member_id) == member_id}
         if known == self._known:
             return
         self._known = known

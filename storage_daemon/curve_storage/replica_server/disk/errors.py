@@ -16,8 +16,12 @@ _NOT_THE_DISK: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, 
 def is_disk_fault(error: CurveError) -> bool:
     """Return whether `error` indicates a faulty disk, not a full disk, a resource limit, permissions or a bug."""
     cause = error.__cause__
-    refused = isinstance(cause, OSError) and cause.errno in (*_NOT_THE_DISK, *NO_SPACE)
-    return isinstance(error, DiskFailed) and (cause is None or isinstance(cause, OSError)) and not refused
+    if not isinstance(error, DiskFailed):
+        return False
+    if isinstance(cause, OSError):
+        return cause.errno not in (*_NOT_THE_DISK, *NO_SPACE)
+    # Any other exception as the cause is a bug.
+    return cause is None
 
 
 def disk_failed(error: OSError, path: Path) -> CurveError:

@@ -99,6 +99,7 @@ class DiskFailureReporter:
             )
             for address in addresses
         ]
+        # `as_completed` cannot wait for gRPC's own futures, so each is mirrored by a standard one.
         results = [futures.Future[bool]() for _ in calls]
         for call, result in zip(calls, results, strict=True):
             call.add_done_callback(partial(_resolve, result))

@@ -71,15 +71,19 @@ class MetadataVersionFile:
         except (ValueError, KeyError, TypeError) as error:
             log.warning("the stored metadata version is unreadable; waiting for the MDS to send it", error=str(error))
         self._kept_timeout_ms = self.election_timeout_ms
+        """The election timeout that the file has now."""
 
     def needs_update(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
         """Return whether to rewrite the file, given the metadata version and the time in the MDS's heartbeat reply.
 
         The result is False while a write is in progress, and if the reply has no version.
         """
-        late = bool(now_ms) and not self.pending_registrations and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
-        late = late or self.election_timeout_ms != self._kept_timeout_ms
-        return bool(received.term) and (received != self.stored or late) and not self._writing
+        if self._writing or not received.term:
+            return False
+        if received != self.stored or self.election_timeout_ms != self._kept_timeout_ms:
+            return True
+        may_update_time = now_ms != 0 and not self.pending_registrations
+        return may_update_time and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
 
     async def store(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> None:
         """Durably store the metadata version and the time received from the MDS, unless the file system is full.
@@ -87,7 +91,9 @@ class MetadataVersionFile:
         Raises DiskFailed.
         """
         self._writing = True
-        now_ms = self.now_ms if self.pending_registrations or not now_ms else now_ms
+        if self.pending_registrations or not now_ms:
+            # Keep the stored time, and with it `kept_ms`.
+            now_ms = self.now_ms
         kept_ms = self.kept_ms + max(0, now_ms - self.now_ms)
         timeout_ms = self.election_timeout_ms
         data = mirrored_file.encode(

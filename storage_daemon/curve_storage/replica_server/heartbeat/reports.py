@@ -59,10 +59,12 @@ def report(
 
 
 def _progress(status: GroupStatus) -> int:
+    """Return a number that changes, at most once per `_PROGRESS_STEP`, while a membership change advances."""
     return max(0, int(status.change_advanced / _PROGRESS_STEP))
 
 
 def _rounded(size: int) -> int:
+    """Round a size down to its `_SIZE_BITS` leading bits."""
     dropped = max(0, size.bit_length() - _SIZE_BITS)
     return size >> dropped << dropped
 

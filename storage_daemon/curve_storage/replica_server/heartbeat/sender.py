@@ -5,6 +5,9 @@ a failed one, after a replica was removed, and when the MDS requests it.
 
 Orders are level-triggered. One that does not apply, for example because of a different epoch or a change in progress,
 is dropped; the MDS repeats it if it is still needed.
+
+The *signature* of a replica is a tuple of its reported values, with which a change is detected cheaply. The *mark* is
+the newest version of the MDS's metadata that this disk has seen (see `disk.metadata_version`).
 """
 
 from __future__ import annotations
@@ -193,6 +196,7 @@ class HeartbeatSender:
             self._store.failed(error)
 
     def _can_wait(self) -> bool:
+        """Return whether the MDS tolerates the silence if this heartbeat is skipped and the next one is sent."""
         next_one = self._clock.monotonic() + self._interval
         return self.last_success is not None and next_one - self.last_success <= self._max_quiet_seconds
 
@@ -267,6 +271,7 @@ class HeartbeatSender:
             self._copysets.create(group, reports.initial_membership(order), self._host)
             return
         if order.kind == _Order.DELETE_COPYSET:
+            # The whole copyset is deleted, so a replica in service goes even if it is a voter or the leader.
             if group in self._copysets.by_group:
                 self._tasks.spawn(self._removal(group))
             else:
@@ -309,6 +314,7 @@ class HeartbeatSender:
         self._tasks.spawn(self._removal(group))
 
     async def _removal(self, group: int) -> None:
+        """Stop a replica and move it to the trash, without any further check."""
         try:
             await self._copysets.remove(group, self._host)
         except DiskFailed as error:
