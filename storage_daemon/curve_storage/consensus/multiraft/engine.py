@@ -97,7 +97,7 @@ class MultiRaftEngine:
         if group in self.groups:
             raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.member_id}")
         log = self.log.groups.get(group)
-        # This comes first, because it determines the durable index of such a placeholder.
+        # The placeholder for an unreadable state machine learns its durable index in `halt`, so call that first.
         halt = machine.halt(log, now) if log is not None and isinstance(machine, UnreadableStateMachine) else None
         durable = machine.durable_index()
         if log is None:

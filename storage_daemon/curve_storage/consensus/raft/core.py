@@ -264,7 +264,7 @@ class Raft:
                 self._on_membership()
         elif message.kind == HEARTBEAT:
             self.follower.on_heartbeat(message)
-        # This is HIBERNATE.
+        # The only remaining kind is HIBERNATE.
         elif self.hibernation.handle_request(message):
             self._hibernate()
         else:

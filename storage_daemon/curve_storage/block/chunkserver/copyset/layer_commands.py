@@ -134,7 +134,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
                 if copyset.allocations.permits(chunk, volume):
                     layers.discard(copyset, chunk, volume, ALL_BLOCKS)
         case VolumeRequest():
-            # This is FLATTEN.
+            # A `VolumeRequest` is the payload of FLATTEN.
             layers.flatten(volume)
         case Survey() if cuts.older_chunks is None:
             cuts.older_chunks = set(command.chunks)

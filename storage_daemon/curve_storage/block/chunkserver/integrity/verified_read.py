@@ -91,8 +91,8 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
             await repairer.repair(copyset, chunk_id, bad)
             continue
         chunk = await _open_or_fetch(copyset, chunk_id, repairer, offset, length)
-        # There is no space for a file, so this is the data itself, from a peer.
         if not isinstance(chunk, ChunkFile):
+            # There is no space for a file, so this is the data itself, from a peer.
             return chunk
         data, bad = await read_checked(copyset, chunk, offset, length)
         if data is None:
