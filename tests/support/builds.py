@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "f9bd2c3aad070cf79e255ed5a95e1680b7219921"
+PREVIOUS_COMMIT = "96439d2d4e98cb4d1a2256757e7b7f5759f85cfb"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
