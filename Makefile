@@ -220,10 +220,14 @@ publish-image: release-check
 
 publish-chart: PIN = 1
 publish-chart: release-check chart
-	"$(CURVE_CACHE)/bin/helm" push build/release/curve-$(VERSION).tgz "oci://$(PUBLISH_TO)/charts"
+	"$(CURVE_CACHE)/bin/helm" push build/release/curve-$(VERSION).tgz "oci://$(PUBLISH_TO)/charts" \
+		> build/release/push.log 2>&1 || { cat build/release/push.log; exit 1; }
+	cosign sign --yes "$(PUBLISH_TO)/charts/curve@$$(sed -n 's/^Digest: //p' build/release/push.log)"
 
 publish-wheel: release-check wheel
-	gh release create "$(TAG)" build/release/*-$(VERSION)-*.whl --verify-tag --title "Curve $(VERSION)" \
+	wheel=$$(echo build/release/*-$(VERSION)-*.whl) && \
+	cosign sign-blob --yes --bundle "$$wheel.sigstore.json" "$$wheel" && \
+	gh release create "$(TAG)" "$$wheel" "$$wheel.sigstore.json" --verify-tag --title "Curve $(VERSION)" \
 		--notes "CHANGELOG.md lists the changes. The chart is oci://$(PUBLISH_TO)/charts/curve."
 
 test-matrix: setup

@@ -36,7 +36,7 @@ LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "cp", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
-    "systemctl", "umask", "umount", "useradd", "pipx", "curl", "jq", "date", "velero", "xargs",
+    "systemctl", "umask", "umount", "useradd", "pipx", "curl", "jq", "date", "velero", "xargs", "cosign",
 }  # fmt: skip
 
 
@@ -362,6 +362,9 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
         return
     if words[:2] == ["get", "values"]:
         assert (ROOT / "charts" / words[2] / "Chart.yaml").exists()
+        return
+    if words[0] == "pull":
+        assert (ROOT / "charts" / words[1].rpartition("/")[2] / "Chart.yaml").exists() and words[2] == "--version"
         return
     if words[0] == "show":
         assert (ROOT / words[2] / "Chart.yaml").exists()

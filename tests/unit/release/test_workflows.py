@@ -50,9 +50,16 @@ def test_only_publishing_jobs_can_write() -> None:
     assert all(workflow["permissions"] == {"contents": "read"} for workflow in WORKFLOWS.values())
     assert {name: job["permissions"] for name, job in JOBS.items() if "permissions" in job} == {
         "release.yml:image-and-chart": {"contents": "read", "packages": "write", "id-token": "write"},
-        "release.yml:wheel": {"contents": "write"},
+        "release.yml:wheel": {"contents": "write", "id-token": "write"},
         "release.yml:pages": {"pages": "write", "id-token": "write"},
     }
+
+
+def test_jobs_that_can_sign_use_only_actions_that_are_pinned_by_commit() -> None:
+    signing = [job for job in JOBS.values() if "id-token" in job.get("permissions", {})]
+    actions = {step["uses"] for job in signing for step in job["steps"] if "uses" in step}
+    assert actions
+    assert not [each for each in actions if not re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", each)]
 
 
 def test_nothing_is_published_before_all_tests_have_passed() -> None:
