@@ -14,6 +14,7 @@ from grpc import aio
 from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotLeader, Unavailable, all_errors
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import backups_pb2_grpc, mds_pb2, replications_pb2_grpc
+from curve_storage.rpc import audit
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
@@ -115,7 +116,8 @@ class _LocatingChannel:
             where = f"snapshotclone {address}"
             try:
                 async with tcp_channel(address, read_credentials(self._tls) if self._tls else None) as channel:
-                    return await channel.unary_unary(method, **codec)(request, timeout=deadline - loop.time())
+                    call = channel.unary_unary(method, **codec)
+                    return await call(request, timeout=deadline - loop.time(), metadata=audit.client_metadata())
             except aio.AioRpcError as failure:
                 error = from_rpc_error(failure, where=where)
             # An Unavailable error with another `where` is the service's own answer, and not a failure to reach it.

@@ -38,6 +38,7 @@ from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server
 from curve_storage.proto.snapshots_pb2_grpc import add_SnapshotsServicer_to_server
+from curve_storage.rpc.audit import AuditInterceptor
 from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
@@ -157,8 +158,9 @@ class MdsDaemon:
         endpoint = HttpEndpoint(
             *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
         )
+        authorization = [AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
         server = create_server(
-            interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else [],
+            interceptors=[AuditInterceptor(self._clock.monotonic), *authorization],
             overload=OverloadDetector(self._clock.monotonic, self._on_overload),
         )
         add_services(server, self)

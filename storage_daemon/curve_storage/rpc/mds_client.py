@@ -39,6 +39,7 @@ from curve_storage.proto import (
     metadata_pb2_grpc,
     snapshots_pb2_grpc,
 )
+from curve_storage.rpc import audit
 from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
@@ -101,7 +102,8 @@ class MdsClient:
         `on_behalf` is the `Caller.uri` whose permissions apply instead of this client's. Raises the instance's
         CurveError, or Unavailable.
         """
-        call = _Method(self._group, method, bytes, bytes, ((CALLER_KEY, on_behalf),) if on_behalf else ())
+        metadata = ((CALLER_KEY, on_behalf), *audit.relay_metadata()) if on_behalf else ()
+        call = _Method(self._group, method, bytes, bytes, metadata)
         return bytes(await call._attempt(address, request, timeout, _request_id()))
 
     async def close(self) -> None:
@@ -336,7 +338,12 @@ class _Method:
         call = self._group.channel(address).unary_unary(
             self._method, request_serializer=self._serializer, response_deserializer=self._deserializer
         )
-        metadata = ((REQUEST_ID_KEY, request_id), (TIMEOUT_KEY, f"{timeout * 1000:.0f}"), *self._metadata)
+        metadata = (
+            (REQUEST_ID_KEY, request_id),
+            (TIMEOUT_KEY, f"{timeout * 1000:.0f}"),
+            *self._metadata,
+            *audit.client_metadata(),
+        )
         try:
             return await call(request, timeout=timeout, metadata=metadata)
         except aio.AioRpcError as error:

@@ -20,6 +20,7 @@ from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.objectstore.location import open_store
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
 from curve_storage.proto.replications_pb2_grpc import add_ReplicationsServicer_to_server
+from curve_storage.rpc.audit import AuditInterceptor
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone.api.rest_server import RestServer
 from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService
@@ -105,7 +106,7 @@ class SnapshotCloneDaemon:
         async with AsyncExitStack() as stack:
             for close in (self._cluster.close, self._etcd.close, self._election.resign):
                 stack.push_async_callback(close)
-            server = create_server()
+            server = create_server(interceptors=[AuditInterceptor()])
             add_BackupsServicer_to_server(BackupsService(self._get_manager, tls=config.tls is not None), server)
             replications = ReplicationsService(self._get_replications, tls=config.tls is not None)
             add_ReplicationsServicer_to_server(replications, server)

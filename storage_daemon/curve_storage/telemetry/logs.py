@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
@@ -25,6 +25,8 @@ with hidden_module("rich"):
     from structlog.contextvars import bind_contextvars, get_contextvars, reset_contextvars
     from structlog.typing import EventDict, FilteringBoundLogger, WrappedLogger
 
+AUDIT_SOURCE = "audit"
+"""The source of the audit log, which limits its lines by caller and is exempt from the limit by event."""
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "keyring")
 
@@ -40,31 +42,41 @@ class RateLimiter:
     INTERVAL = 10.0
     _MAX_TRACKED_EVENTS = 1000
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, now: Callable[[], float] = time.monotonic, *, burst: int = BURST, interval: float = INTERVAL
+    ) -> None:
         self._now = now
-        self._seen: dict[tuple[object, object], tuple[float, int]] = {}
-        """The rate-limiting state of each kind of log line, by (source, event).
+        self._burst = burst
+        self._interval = interval
+        self._seen: dict[Hashable, tuple[float, int]] = {}
+        """The rate-limiting state of each kind of log line.
 
         It consists of the time at which a full burst is allowed again, and the number of lines dropped since the last
         one.
         """
 
     def __call__(self, _logger: WrappedLogger, method: str, event: EventDict) -> EventDict:
-        if method == "debug":
+        if method == "debug" or event.get("source") == AUDIT_SOURCE:
             return event
-        kind = (event.get("source"), event.get("event"))
-        now = self._now()
-        refilled_at, suppressed = self._seen.get(kind, (0.0, 0))
-        refilled_at = max(refilled_at, now) + self.INTERVAL
-        if refilled_at > now + self.BURST * self.INTERVAL:
-            self._seen[kind] = (refilled_at - self.INTERVAL, suppressed + 1)
+        suppressed = self.admit((event.get("source"), event.get("event")))
+        if suppressed is None:
             raise structlog.DropEvent
-        if len(self._seen) >= self._MAX_TRACKED_EVENTS:
-            self._seen.clear()
-        self._seen[kind] = (refilled_at, 0)
         if suppressed:
             event["suppressed"] = suppressed
         return event
+
+    def admit(self, kind: Hashable) -> int | None:
+        """Count a line of some kind. Return None to drop it, or else how many were dropped since the last one."""
+        now = self._now()
+        refilled_at, suppressed = self._seen.get(kind, (0.0, 0))
+        refilled_at = max(refilled_at, now) + self._interval
+        if refilled_at > now + self._burst * self._interval:
+            self._seen[kind] = (refilled_at - self._interval, suppressed + 1)
+            return None
+        if len(self._seen) >= self._MAX_TRACKED_EVENTS:
+            self._seen.clear()
+        self._seen[kind] = (refilled_at, 0)
+        return suppressed
 
 
 class _Processors:

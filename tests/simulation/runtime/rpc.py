@@ -233,7 +233,8 @@ class SimGrpcServer:
     """A stand-in for grpc.aio.Server that accepts the generated servicers. `listen` gives it an address."""
 
     def __init__(self, *, interceptors: Sequence[object] = (), overload: object = None) -> None:
-        assert not interceptors, "there is no TLS here"
+        # The audit log changes no behaviour. Its class is compared by name, because another build may be running.
+        assert all(type(each).__name__ == "AuditInterceptor" for each in interceptors), "there is no TLS here"
         assert RUNNING.process is not None and RUNNING.process.loop is not None
         self._process = RUNNING.process
         self._loop: ProcessLoop = RUNNING.process.loop
