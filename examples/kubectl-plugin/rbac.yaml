@@ -31,7 +31,7 @@ rules:
 - apiGroups: ["", apps, batch, networking.k8s.io, policy]
   resources:
     [daemonsets, deployments, jobs, networkpolicies, poddisruptionbudgets, resourcequotas, services, statefulsets]
-  verbs: [list]
+  verbs: [get, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

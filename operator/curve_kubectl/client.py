@@ -20,9 +20,10 @@ from curve_kube.client import KubeClient
 from curve_kube.objects.core import Event
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject, Manifest
-from curve_kube.objects.pods import Pod
+from curve_kube.objects.pods import Pod, PodTemplate
+from curve_kube.objects.workloads import Deployment
 from curve_kubectl.proxy import ProxyConnection, ProxyProcess
-from curve_operator import inventory, names
+from curve_operator import inventory, names, own_pods
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -174,7 +175,16 @@ class Kubectl:
 
     def list_driver_pods(self) -> builtins.list[Pod]:
         """Return the pods of the CSI drivers, the volume hosts and the keepers."""
-        return self.list(Pod, labels=f"{names.LABEL_NAME}=curve-csi")
+        namespace = self.namespace
+        return self.call(lambda kube: own_pods.list_own(kube, namespace, f"{names.LABEL_NAME}=curve-csi"))
+
+    def find_controller_template(self) -> PodTemplate | None:
+        """Return the pod template of the CSI controller, or None if it is not installed.
+
+        The installed image and drivers are taken from here instead of from a pod, because no node can write to it.
+        """
+        deployment = self.get(Deployment, "curve-csi-controller")
+        return None if deployment is None else deployment.spec.template
 
     def in_controller(self, pods: Sequence[Pod]) -> Curve:
         """Return a function that runs `curve` in a CSI controller among `pods`. Raises Unavailable if none runs."""

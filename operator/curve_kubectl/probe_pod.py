@@ -24,18 +24,14 @@ def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict
     """Return the spec of an idle pod. Without `image`, use the installed CSI controller's image and pull secrets."""
     references = [{"name": name} for name in pull_secrets]
     if not image:
-        pods = [
-            each
-            for each in kubectl.list_driver_pods()
-            if inventory.component_of(each, kubectl.namespace) == "controller"
-        ]
-        if not pods:
+        controller = kubectl.find_controller_template()
+        if controller is None:
             raise InvalidArgument(
                 f"Curve is not installed in the namespace {kubectl.namespace}, so its image is unknown",
                 todo="Name the Curve image with --image",
             )
-        image = next(each.image for each in pods[0].spec.containers if each.name == "driver")
-        references = references or [{"name": each.name} for each in pods[0].spec.image_pull_secrets]
+        image = next(each.image for each in controller.spec.containers if each.name == "driver")
+        references = references or [{"name": each.name} for each in controller.spec.image_pull_secrets]
     return {
         "restartPolicy": "Never",
         "nodeSelector": {"kubernetes.io/os": "linux"},

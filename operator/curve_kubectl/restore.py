@@ -18,7 +18,7 @@ import typer
 
 from curve_kube.objects.core import Namespace, Node
 from curve_kube.objects.meta import SELECTED_NODE
-from curve_kube.objects.pods import Pod, PodTemplate
+from curve_kube.objects.pods import PodTemplate
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
 from curve_kubectl import claim_backups
@@ -309,7 +309,7 @@ def run(
     return restores
 
 
-def find_drivers(pods: Sequence[Pod | PodTemplate]) -> dict[str, bool]:
+def find_drivers(pods: Sequence[PodTemplate]) -> dict[str, bool]:
     """Return the names of the CSI drivers that these pods serve, and whether each is the file system driver."""
     drivers = {}
     for container in (each for pod in pods for each in pod.spec.containers):
@@ -319,6 +319,12 @@ def find_drivers(pods: Sequence[Pod | PodTemplate]) -> dict[str, bool]:
         if "--fs-driver-name" in arguments:
             drivers[arguments["--fs-driver-name"]] = True
     return drivers
+
+
+def find_installed_drivers(kubectl: Kubectl) -> dict[str, bool]:
+    """Return `find_drivers` for the installed CSI controller, which is empty if there is none."""
+    controller = kubectl.find_controller_template()
+    return find_drivers([] if controller is None else [controller])
 
 
 def _parse_time(text: str) -> datetime:
@@ -360,8 +366,8 @@ def restore_claims(
         cluster=cluster_id,
         classes={old: new for old, _, new in (each.partition("=") for each in classes or ())},
     )
-    pods = kubectl.list_driver_pods()
-    restores = run(kubectl, kubectl.in_controller(pods), find_drivers(pods), request, timeout, dry_run=dry_run)
+    curve = kubectl.in_controller(kubectl.list_driver_pods())
+    restores = run(kubectl, curve, find_installed_drivers(kubectl), request, timeout, dry_run=dry_run)
     rows = [
         {"namespace": each.namespace, "name": each.backup.name, "backup": each.backup.id, "size": each.backup.size}
         | {"taken": format_time(each.backup.taken), "result": each.result}

@@ -9,7 +9,7 @@ from itertools import chain
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import NetworkPolicy, Node, ResourceQuota, Service
-from curve_kube.objects.custom import CustomResource
+from curve_kube.objects.custom import CurveCluster, CustomResource
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import CSIDriver, StorageClass
@@ -75,11 +75,16 @@ def _is_curves(labels: Mapping[str, str]) -> bool:
 def _select_objects(collector: Collector) -> list[KubeObject]:
     """Return the objects to save in full. Events and users' pods are saved only as records in the states."""
     subjects = inventory.list_subjects(collector.records)
+    # The operator may run in another namespace. It records that in the clusters that it manages.
+    operator_namespaces = {
+        each.metadata.annotations.get(names.ANNOTATION_OPERATOR, "").partition("/")[0]
+        for each in collector.objects
+        if isinstance(each, CurveCluster) and each.namespace == collector.namespace
+    }
 
     def is_selected(item: KubeObject) -> bool:
         if isinstance(item, Pod):
-            # The operator may run in another namespace.
-            is_operator = inventory.component_of(item, item.namespace) == "operator"
+            is_operator = any(inventory.component_of(item, each) == "operator" for each in operator_namespaces)
             return is_operator or bool(inventory.component_of(item, collector.namespace))
         if isinstance(item, CustomResource) and item.namespace == collector.namespace:
             return True

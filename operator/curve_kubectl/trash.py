@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.meta import PROVISIONED_BY, ObjectReference
-from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl import recorded_volume
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.options import OutputOption
+from curve_kubectl.recorded_volume import RecordedSpec
+from curve_kubectl.restore import find_installed_drivers
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from curve_storage.telemetry import logs
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
 
 app = typer.Typer(help="List and restore deleted block PVCs.", no_args_is_help=True)
 
+_log = logs.get("curve_kubectl.trash")
 _COLUMNS = (
     Column("PVC", lambda row: row["name"]),
     Column("PERSISTENTVOLUME", lambda row: row["persistent_volume"]),
@@ -33,7 +40,7 @@ _CLAIM_FIELDS = ("accessModes", "volumeMode", "volumeAttributesClassName")
 
 @dataclass(frozen=True)
 class DeletedClaim:
-    """A PVC whose volume is in the trash. `spec` is that of its PersistentVolume, and `size` is in bytes."""
+    """A PVC whose volume is in the trash. `spec` is its unchecked PersistentVolume spec. `size` is in bytes."""
 
     name: str
     persistent_volume: str
@@ -58,18 +65,30 @@ def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
     return found
 
 
-def restoring_manifests(claim: DeletedClaim, name: str) -> list[dict[str, Any]]:
-    """Return the PersistentVolume and the PVC `name` that use the volume of a deleted PVC."""
-    reference = claim.spec["claimRef"] | {"name": name}
+def _check_spec(user: Kubectl, claim: DeletedClaim, drivers: Mapping[str, bool]) -> RecordedSpec:
+    """Return the parts of a deleted PVC's recorded spec that are safe to restore."""
+    block_drivers = [name for name, is_shared in drivers.items() if not is_shared]
+    spec = recorded_volume.parse(claim.spec, claim.volume, block_drivers)
+    if not spec.mount_options:
+        return spec
+    # Root applies these on a node, so they count only if an administrator has also put them in the StorageClass.
+    storage_class = user.get(StorageClass, spec.storage_class_name) if spec.storage_class_name else None
+    allowed = storage_class.mount_options if storage_class else ()
+    if dropped := [each for each in spec.mount_options if each not in allowed]:
+        _log.warning("not restoring mount options that the StorageClass does not have", options=dropped)
+    return msgspec.structs.replace(spec, mount_options=[each for each in spec.mount_options if each in allowed])
+
+
+def restoring_manifests(claim: DeletedClaim, checked: RecordedSpec, namespace: str, name: str) -> list[dict[str, Any]]:
+    """Return the PersistentVolume and the PVC `namespace`/`name` that use the volume of a deleted PVC."""
+    reference = {"namespace": namespace, "name": name}
     storage = {"storage": format_quantity(claim.size)}
     # The annotation makes the provisioner delete the volume again when the PVC is deleted.
-    annotations = {PROVISIONED_BY: claim.spec["csi"]["driver"]}
-    volume = {
-        "metadata": {"name": claim.persistent_volume, "annotations": annotations},
-        "spec": claim.spec | {"claimRef": reference, "capacity": storage},
-    }
-    spec = {key: claim.spec[key] for key in _CLAIM_FIELDS if key in claim.spec} | {
-        "storageClassName": claim.spec.get("storageClassName", ""),
+    annotations = {PROVISIONED_BY: checked.csi.driver}
+    volume_spec = checked.to_manifest() | {"claimRef": reference, "capacity": storage}
+    volume = {"metadata": {"name": claim.persistent_volume, "annotations": annotations}, "spec": volume_spec}
+    spec = {key: volume_spec[key] for key in _CLAIM_FIELDS if key in volume_spec} | {
+        "storageClassName": checked.storage_class_name,
         "volumeName": claim.persistent_volume,
         "resources": {"requests": storage},
     }
@@ -79,15 +98,16 @@ def restoring_manifests(claim: DeletedClaim, name: str) -> list[dict[str, Any]]:
     ]
 
 
-def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str:
+def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: str, new_name: str = "") -> str:
     """Restore the deleted `pvc/NAME` or `pv/NAME` in the user's namespace, and return the name of the PVC.
 
-    The volume leaves the trash last, so that an interrupted call can be repeated.
+    `drivers` is the result of `find_installed_drivers`. The volume leaves the trash last,
+    so that an interrupted call can be repeated.
 
     Raises:
         NotFound: The trash has no such PVC.
         AlreadyExists: Another PVC has the name.
-        FailedPrecondition: `pvc/NAME` belonged to an earlier namespace of the same name.
+        FailedPrecondition: `pvc/NAME` belonged to an earlier namespace of the same name, or its record is not valid.
         Unavailable: Kubernetes has not finished deleting the PersistentVolume.
     """
     kind, _, wanted = target.partition("/")
@@ -108,7 +128,8 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
             todo=f"If the tenant is the same, restore pv/{claim.persistent_volume}",
         )
     name = new_name or claim.name
-    volume_manifest, claim_manifest = restoring_manifests(claim, name)
+    checked = _check_spec(user, claim, drivers)
+    volume_manifest, claim_manifest = restoring_manifests(claim, checked, user.namespace, name)
     old_claim = user.get(PersistentVolumeClaim, name)
     old_volume = user.get(PersistentVolume, claim.persistent_volume)
     if old_claim and old_claim.spec.volume_name != claim.persistent_volume:
@@ -171,5 +192,6 @@ def restore_claim(
     to: Annotated[str, typer.Option("--to", help="Give the PVC this name instead of its former one.")] = "",
 ) -> None:
     """Restore a deleted block PVC with its data, its PersistentVolume and its StorageClass."""
-    name = restore(context.obj.for_claims(), _in_controller(context.obj), target, to)
+    kubectl: Kubectl = context.obj
+    name = restore(kubectl.for_claims(), _in_controller(kubectl), find_installed_drivers(kubectl), target, to)
     print(f"persistentvolumeclaim/{name} restored")

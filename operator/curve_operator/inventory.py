@@ -31,7 +31,7 @@ from curve_kube.objects.storage import (
     StorageClass,
     VolumeAttachment,
 )
-from curve_operator import names
+from curve_operator import names, own_pods
 from curve_operator.schedule_coverage import Candidate, assign_schedules
 from curve_storage.diagnosis import kube
 from curve_storage.diagnosis.samples import Target
@@ -162,11 +162,11 @@ def find_targets(pods: Iterable[Pod], namespace: str) -> list[Target]:
     return targets
 
 
-def component_of(pod: KubeObject, namespace: str) -> str:
-    """Return the part of Curve that a pod runs, or "". Labels outside `namespace` are not trusted."""
+def component_of(pod: Pod, namespace: str) -> str:
+    """Return the part of Curve that a pod runs, or "" if it is not one of Curve's pods in `namespace`."""
     labels = pod.metadata.labels
     application = labels.get(names.LABEL_NAME, "")
-    if pod.namespace != namespace or application not in APPLICATIONS:
+    if not own_pods.is_own(pod, namespace) or application not in APPLICATIONS:
         return ""
     return labels.get(names.LABEL_COMPONENT) or application.removeprefix("curve-")
 
@@ -186,7 +186,9 @@ def _select_claims(
     """Return the claims of this cluster's drivers, and the unbound ones whose class or Curve driver is missing."""
     pods = _of_kind(objects, Pod)
     own = {name for pod in pods if component_of(pod, namespace) for name in _drivers_of(pod)}
-    served = {name for pod in pods for name in _drivers_of(pod)}
+    # Only administrators can create a CurveCluster, so its namespace is not a tenant's.
+    homes = {namespace, *(each.namespace for each in _of_kind(objects, CurveCluster))}
+    served = {name for home in homes for pod in pods if component_of(pod, home) for name in _drivers_of(pod)}
     provisioners = {each.name: each.provisioner for each in classes}
     volumes = {each.name: each for each in _of_kind(objects, PersistentVolume)}
     claims = []

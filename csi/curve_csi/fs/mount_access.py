@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from curve_csi.fs import volume_id
 from curve_kube.client import KubeClient
-from curve_kube.objects.meta import MIRROR_POD
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume
 from curve_kube.watch_cache import WatchCache
@@ -66,7 +65,7 @@ def summarize_pod(pod: Pod) -> PodClaims | None:
     """Return a pod's node and PVCs, or None if it has no PVC, is not scheduled, or has terminated."""
     claims = [Claim(pod.namespace, name) for name in pod.claim_names]
     # Mirror pods are ignored, because they are the only pods that a node can create.
-    if not claims or not pod.spec.node_name or pod.has_ended or MIRROR_POD in pod.metadata.annotations:
+    if not claims or not pod.spec.node_name or pod.has_ended or pod.is_static:
         return None
     return PodClaims(pod.spec.node_name, claims)
 

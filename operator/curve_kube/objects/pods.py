@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from msgspec import field
 
-from curve_kube.objects.meta import Condition, KubeObject, ObjectMeta, Present, Record, Resource, is_true
+from curve_kube.objects.meta import MIRROR_POD, Condition, KubeObject, ObjectMeta, Present, Record, Resource, is_true
 
 
 class ClaimSource(Record, frozen=True):
@@ -178,6 +178,14 @@ class Pod(KubeObject, frozen=True):
     @property
     def is_ready(self) -> bool:
         return is_true(self.status.conditions, "Ready")
+
+    @property
+    def is_static(self) -> bool:
+        """Whether a kubelet has made up the pod, with a name, labels and spec of its choice.
+
+        A kubelet can create only pods with this annotation, and the API server lets nobody add or remove it later.
+        """
+        return MIRROR_POD in self.metadata.annotations
 
     @property
     def has_ended(self) -> bool:

@@ -111,6 +111,7 @@ class StorageClass(KubeObject, frozen=True):
 
     resource: ClassVar[Resource] = Resource(_API, "StorageClass", "storageclasses", is_namespaced=False)
     provisioner: str = ""
+    mount_options: tuple[str, ...] = ()
     parameters: dict[str, str] = {}
     reclaim_policy: str = ""
     volume_binding_mode: str = ""

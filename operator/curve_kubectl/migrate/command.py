@@ -56,7 +56,7 @@ def migrate_claims(
         # Going back must also work while Curve is not running.
         pod_spec=probe_pod.base_spec(kubectl, "", ()) if to_class else {},
     )
-    drivers = restore.find_drivers(kubectl.list_driver_pods())
+    drivers = restore.find_installed_drivers(kubectl)
     for name in claims:
         try:
             print(Migrator(kubectl, replace(request, name=name), drivers).run(timeout))

@@ -20,6 +20,7 @@ from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.plan import Step, choose_step, explain_cancelling
 from curve_kubectl.migrate.state import Observed, Request, find_migration, phase_of
+from curve_operator import own_pods
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
 
@@ -110,7 +111,8 @@ class Migrator:
             add_volume(found[1].destination)
         manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
         claim = None if manifest is None else from_manifest(PersistentVolumeClaim, manifest)
-        temporary_pods = {each.name: each for each in self._curve.list(Pod, labels=self._selector)}
+        labelled_pods = self._curve.list(Pod, labels=self._selector)
+        temporary_pods = {each.name: each for each in labelled_pods if own_pods.is_own(each, self._curve.namespace)}
         temporary_claims = {each.name: each for each in self._curve.list(PersistentVolumeClaim, labels=self._selector)}
         for each in filter(None, (claim, *temporary_claims.values())):
             add_volume(each.spec.volume_name)

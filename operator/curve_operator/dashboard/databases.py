@@ -69,6 +69,8 @@ async def fetch_databases(pods: Iterable[Pod]) -> list[Database]:
     """Return the databases that the pods belong to. The role of a member that does not answer is unknown."""
     releases: dict[tuple[str, str, str], list[Pod]] = {}
     for pod in pods:
+        if pod.is_static:
+            continue
         labels = pod.metadata.labels
         if (chart := labels.get(names.LABEL_NAME)) in _ENGINES and _find_port(pod, _ENGINES[chart].port_name):
             key = (pod.namespace, labels.get(names.LABEL_INSTANCE, ""), str(chart))

@@ -118,17 +118,18 @@ def test_deleted_claim_returns_from_the_trash_and_can_be_deleted_again(
         site.until("the PersistentVolume is deleted", lambda: volume not in site.kubectl("get", "pv"))
 
     delete()
+    drivers = {"block.csi.curve.io": False}
     assert not trash.list_deleted(curve, "other")
     with pytest.raises(Unavailable, match="repeat the command"):
-        trash.restore(user, interrupted, "pvc/db")
-    trash.restore(user, curve, "pvc/db")
+        trash.restore(user, interrupted, drivers, "pvc/db")
+    trash.restore(user, curve, drivers, "pvc/db")
     assert (site.volume_of("db"), site.read("db"), site.get("pvc", "db")["spec"]) == (volume, "first", before)
 
     delete()
     site.plane.apply(claim("db"))
     with pytest.raises(AlreadyExists, match="--to"):
-        trash.restore(user, curve, "pvc/db")
-    trash.restore(user, curve, f"pv/{volume}", "rescued")
+        trash.restore(user, curve, drivers, "pvc/db")
+    trash.restore(user, curve, drivers, f"pv/{volume}", "rescued")
     assert site.read("rescued") == "first"
 
 

@@ -59,6 +59,17 @@ def driver_pod(component: str) -> dict[str, Any]:
     return item("Pod", f"{SYSTEM}/{component}", metadata=metadata, spec={"nodeName": "good", "containers": [container]})
 
 
+def controller_deployment() -> dict[str, Any]:
+    """Return the Deployment from which the plugin takes the image and the drivers. It creates no pods."""
+    pod = driver_pod("controller")
+    labels = pod["metadata"]["labels"]
+    template = {"metadata": {"labels": labels}, "spec": {"containers": pod["spec"]["containers"]}}
+    # With a label of its own, its ReplicaSet does not adopt the pods of `driver_pod`.
+    labels["deployed"] = "true"
+    spec = {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}
+    return item("Deployment", f"{SYSTEM}/curve-csi-controller", "apps/v1", spec=spec)
+
+
 def warning(name: str, kind: str, reason: str, message: str) -> dict[str, Any]:
     subject = {"kind": kind, "namespace": "shop", "name": name}
     return item("Event", f"shop/{name}", involvedObject=subject, type="Warning", reason=reason, message=message)
@@ -111,6 +122,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
             user_pod("many", "absent", "files", "orphan", "foreign"),
             warning("many", "Pod", "Failed", f"the store rejected {HIDDEN}-inline"),
             *map(driver_pod, ("controller", "node")),
+            controller_deployment(),
             item("Secret", f"{SYSTEM}/sh.helm.release.v1.curve.v1", stringData={"release": HIDDEN}),
             item("ConfigMap", f"{SYSTEM}/curve-client", data={"release": HIDDEN}),
             (ROOT / "examples/kubectl-plugin/rbac.yaml").read_text().replace("kind: Group", "kind: User"),

@@ -24,7 +24,15 @@ from curve_storage.errors import AlreadyExists
 from testkit.installation.kubectl_plugin import Plugin
 from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.fs.cluster import until as wait_until
-from tests.integration.operator.test_kubectl_plugin import DRIVER, STORAGE, SYSTEM, driver_pod, item, set_status
+from tests.integration.operator.test_kubectl_plugin import (
+    DRIVER,
+    STORAGE,
+    SYSTEM,
+    controller_deployment,
+    driver_pod,
+    item,
+    set_status,
+)
 from tests.support.control_plane import ControlPlane, program
 from tests.support.json_kubectl import JsonKubectl
 from tests.unit.operator.test_migration_plan import name_of, phase_of, policy_of
@@ -43,7 +51,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
             item("ServiceAccount", f"{SYSTEM}/default"),
             item("StorageClass", "curve", STORAGE, provisioner=DRIVER),
             item("StorageClass", "other", STORAGE, provisioner="example.com/other"),
-            driver_pod("controller"),
+            controller_deployment(),
         )
         yield plane
 

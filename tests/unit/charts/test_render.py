@@ -130,9 +130,10 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
 )
 def test_deletion_protection_uses_available_admission_policy_version(flags: tuple[str, ...], version: str) -> None:
     found = [item for item in render("operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
-    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 4 * bool(version)
+    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 6 * bool(version)
     without = render("operator", "deletionProtection.enabled=false", flags=flags)
-    assert not [item for item in without if "AdmissionPolicy" in item["kind"]]
+    remaining = [item["metadata"]["name"] for item in without if "AdmissionPolicy" in item["kind"]]
+    assert remaining == ["curve-static-pods.curve.curve"] * 2 * bool(version)
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,16 @@ from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.decoding import from_manifest
-from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl import trash
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
+from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import GiB
 
 HANDLE = "1.c.default.11"
+DRIVERS = {"block": False, "fs": True}
 SPEC = {
     "accessModes": ["ReadWriteOnce"],
     "capacity": {"storage": "1Gi"},
@@ -53,7 +54,7 @@ class Cluster:
         self.changes: list[Any] = []
 
     def get(self, kind: Any, name: str) -> Any:
-        key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace"}[kind]
+        key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace", StorageClass: "sc"}[kind]
         return from_manifest(kind, self.objects[key]) if key in self.objects else None
 
     def run(self, verb: str, *more: str, stdin: str) -> None:
@@ -66,7 +67,7 @@ class Cluster:
 
 async def test_claim_returns_with_its_class_and_its_present_size() -> None:
     cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": SPEC})))[0])
-    assert trash.restore(cluster, cluster, "pvc/data") == "data"
+    assert trash.restore(cluster, cluster, DRIVERS, "pvc/data") == "data"
     claim, volume, command = cluster.changes
     reference = {"namespace": "shop", "name": "data"}
     assert volume["spec"] == SPEC | {"claimRef": reference, "capacity": {"storage": "2Gi"}}
@@ -86,7 +87,7 @@ async def test_claim_returns_with_its_class_and_its_present_size() -> None:
 async def test_refused_restore_changes_nothing(spec: Any, objects: Any, error: type[Exception]) -> None:
     cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": spec})))[0], **objects)
     with pytest.raises(error):
-        trash.restore(cluster, cluster, "pvc/data")
+        trash.restore(cluster, cluster, DRIVERS, "pvc/data")
     assert not cluster.changes
 
 
@@ -101,6 +102,44 @@ async def test_claim_of_an_earlier_namespace_must_be_named_by_its_persistent_vol
     same: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:00Z"}})
     later: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:01Z"}})
     with pytest.raises(FailedPrecondition, match="restore pv/pv1"):
-        trash.restore(later, later, "pvc/data")
+        trash.restore(later, later, DRIVERS, "pvc/data")
     assert not later.changes
-    assert trash.restore(later, later, "pv/pv1") == trash.restore(same, same, "pvc/data") == "data"
+    assert trash.restore(later, later, DRIVERS, "pv/pv1") == trash.restore(same, same, DRIVERS, "pvc/data") == "data"
+
+
+async def with_forged_record(changes: dict[str, Any], **objects: Any) -> Any:
+    volume, _ = await delete(AsyncMock(return_value={"spec": SPEC}))
+    volume.labels[SPEC_LABEL] = json.dumps(SPEC | changes)
+    return Cluster(volume, **objects)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"csi": None, "hostPath": {"path": "/"}},
+        {"csi": {"driver": "hostpath.example.com", "volumeHandle": HANDLE}},
+        {"csi": {"driver": "fs", "volumeHandle": HANDLE}},
+        {"csi": {"driver": "block", "volumeHandle": "1.c.default.12"}},
+        {"persistentVolumeReclaimPolicy": "Recycle"},
+    ],
+)
+async def test_record_of_other_storage_is_refused(changes: dict[str, Any]) -> None:
+    cluster = await with_forged_record(changes)
+    with pytest.raises(FailedPrecondition, match="its record"):
+        trash.restore(cluster, cluster, DRIVERS, "pvc/data")
+    assert not cluster.changes
+
+
+async def test_only_known_fields_and_the_mount_options_of_the_class_are_restored() -> None:
+    changes = {
+        "hostPath": {"path": "/"},
+        "csi": {**SPEC["csi"], "nodeStageSecretRef": {"namespace": "kube-system", "name": "token"}},
+        "claimRef": {"namespace": "shop", "name": "data", "ownerReferences": [{"name": "other"}]},
+        "mountOptions": ["noatime", "logdev=/dev/sda"],
+    }
+    cluster = await with_forged_record(changes, sc={"mountOptions": ["noatime"]})
+    trash.restore(cluster, cluster, DRIVERS, "pvc/data")
+    claim, volume, _ = cluster.changes
+    assert claim["metadata"] == {"namespace": "shop", "name": "data"}
+    restored = {"claimRef": claim["metadata"], "capacity": {"storage": "2Gi"}, "mountOptions": ["noatime"]}
+    assert volume["spec"] == SPEC | restored

@@ -13,10 +13,9 @@ from curve_kube.objects.core import ConfigMap, Secret, Service
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, Manifest
-from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.objects.workloads import Deployment, Job, PodDisruptionBudget, StatefulSet
-from curve_operator import names
+from curve_operator import names, own_pods
 from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
@@ -46,7 +45,7 @@ async def observe(
     selector = names.selector(settings.name)
     manifests, pods, nodes = await asyncio.gather(
         list_owned(kube, KINDS, settings.namespace, selector),
-        kube.list_all(Pod, settings.namespace, labels=selector, strict=True),
+        own_pods.list_own(kube, settings.namespace, selector),
         list_nodes(kube),
     )
     objects = OwnedObjects(manifests)

@@ -18,7 +18,7 @@ from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume
 from curve_kube.objects.workloads import Deployment, PodDisruptionBudget, StatefulSet
-from curve_operator import names
+from curve_operator import names, own_pods
 from curve_operator.clients.mds import MdsConnection, describe_error
 from curve_operator.controllers.cluster.dependents import is_in_cluster
 from curve_operator.controllers.cluster.observe import list_nodes, list_owned
@@ -128,7 +128,7 @@ async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> 
     selector = ",".join(f"{key}={value}" for key, value in labels.items() if key != names.LABEL_INSTANCE)
     manifests, pods = await asyncio.gather(
         list_owned(kube, KINDS, desired.namespace, selector),
-        kube.list_all(Pod, desired.namespace, labels=selector, strict=True),
+        own_pods.list_own(kube, desired.namespace, selector),
     )
     return group_by_store(desired.name, manifests, pods)
 
