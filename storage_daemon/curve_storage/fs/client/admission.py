@@ -30,11 +30,14 @@ MIN_STAGED_BYTES: Final = 16 * MiB
 """The limit for those staging files while the node's disk lacks headroom."""
 _HEADROOM_CHECK_SECONDS: Final = 0.1
 _VALID_SECONDS: Final = 2 * RENEW_INTERVAL
+"""Seconds for which the mount relies on a reservation, counted from when it sent the request."""
 _RECALL_COOLDOWN_SECONDS: Final = 1.0
+"""Seconds after a recall during which no new reservation is requested, so that the waiting command can run."""
 _FULL_COOLDOWN_SECONDS: Final = 10.0
 _FILE_OVERHEAD: Final = 256 * KiB
 """Each file with staged writes counts this much more, which also limits the number of open staging files."""
 _WRITE_OVERHEAD: Final = 32
+"""The bytes that each staged write counts in addition to its data, for its record header."""
 
 
 class _Account:
@@ -102,6 +105,7 @@ class StagingAdmission:
         if self._take_quota(account, file, offset, length):
             return True
         async with account.requesting:
+            # Another write may have enlarged the reservation while this one waited for the lock.
             if self._take_quota(account, file, offset, length):
                 return True
             if self._now() < account.paused_until:
@@ -125,6 +129,7 @@ class StagingAdmission:
                 if account.valid_until > float("-inf"):
                     active = account.active
                     account.active = False
+                    # Asking for one more byte keeps a spare amount reserved. Asking for none releases it.
                     await self._reserve(account, quota_dir, int(active))
 
     def _disk_limit(self) -> int:
@@ -136,8 +141,10 @@ class StagingAdmission:
         return self._limit
 
     def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:
+        """Count `size` bytes against a quota directory's limit on staged data, and return whether they fit."""
         size += _WRITE_OVERHEAD
         limit = min(self._disk_limit(), self._budgets.staging_limit(quota_dir))
+        # The allowance is used up, or the limit has fallen. Measure the staging files again, which flushes shrink.
         if not size <= account.disk_bytes <= limit:
             files = self._staged_in(quota_dir)
             used = _FILE_OVERHEAD * len(files) + sum(
@@ -150,6 +157,7 @@ class StagingAdmission:
         return True
 
     def _take_quota(self, account: _Account, file: OpenFile, offset: int, length: int) -> bool:
+        """Take the quota that a write needs from the current reservation, and return whether that covers it."""
         growth = file.growth(offset, length) - file.growth()
         if growth <= 0:
             return True

@@ -81,6 +81,7 @@ class BackgroundTasks:
         self._filesystem.objects.evict_unwanted()
 
     async def _flush_old(self) -> None:
+        """Start to flush the files whose staged writes are older than FLUSH_DELAY."""
         filesystem = self._filesystem
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):

@@ -9,6 +9,9 @@ When acknowledged writes are dropped, every handle that is open gets the error f
 close. The inode keeps the error too, here and at the metaserver, until an fsync has reported it. An error that close
 returns does not count, because nobody receives it when a process exits. A repeated fsync through one of those handles
 fails again until the handle has written something, so that a retry is not mistaken for success.
+
+A write is normally *staged*: it is appended to a file on the node's disk, and later *flushed*, which uploads its data
+and commits it at the metaserver (see `open_file`). A *handle* is the number by which the kernel refers to an open file.
 """
 
 from __future__ import annotations
@@ -265,6 +268,7 @@ class Filesystem:
 
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""
+        # The lowest bit says whether the file is open for writing (see `may_write`), and two high bits are flags.
         handle = request_id << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
         if flags & os.O_ACCMODE == os.O_RDWR:
             handle |= _MAPPABLE
@@ -275,6 +279,7 @@ class Filesystem:
         if not file.staging_files:
             file.content.update_inode(inode)
         file.page_versions[handle] = inode.version
+        # This is the file's first handle, so start to track what the kernel knows about it.
         if len(self.handles.by_inode[inode.ino]) == 1:
             file.kernel_size = inode.size
             file.announced_version = inode.version
@@ -310,6 +315,7 @@ class Filesystem:
             if flags & (os.O_APPEND | _SYNC_FLAGS):
                 await self._flush_quietly(file)
             else:
+                # A staging file is normally uploaded as soon as it is full. At twice that size, the writer waits.
                 if file.fullness >= 2:
                     await file.flush()
                 await file.wait_for_capacity()
@@ -403,22 +409,23 @@ class Filesystem:
     async def sync(self, ino: int, handle: int = 0) -> None:
         """Handle fsync(2) of a file, or without a handle of a directory. Raises ENOSPC or EIO for dropped writes."""
         with self.using(ino) as file:
-            commits = bool(file.staging_files)
+            has_staged_writes = bool(file.staging_files)
             await self._flush_quietly(file)
             # If there was something to commit, its reply has already brought the current `write_error`.
-            if not commits:
+            if not has_staged_writes:
                 # The file may have been deleted.
                 with suppress(OSError):
                     await file.content.refresh()
             if self.metadata.calls.fatal_error is not None:
                 raise self.metadata.calls.fatal_error
             await self._check_journal(ino, synced=True)
-            stored = 0 if file.content.inode is None else file.content.inode.write_error
-            error_number = self.handles.errors.get(handle) or self.handles.inode_errors.get(ino) or stored
+            stored_error = 0 if file.content.inode is None else file.content.inode.write_error
+            error_number = self.handles.errors.get(handle) or self.handles.inode_errors.get(ino) or stored_error
             if not error_number:
                 return
             self.handles.mark_reported(ino, handle)
-            if stored:
+            if stored_error:
+                # Record the error on this node before the metaserver forgets it, so that a crash cannot lose it.
                 self.handles.set_inode_error(ino, error_number)
                 await file.set_write_error(0)
 
@@ -465,6 +472,7 @@ class Filesystem:
             size = (await file.content.refresh()).size
             found = MAX_INT64
             if 0 <= offset < size and may_be_mapped:
+                # A mapping may have filled holes without this process knowing, so the whole file counts as data.
                 found = offset if data else size
             elif 0 <= offset < size:
                 found = (
@@ -539,8 +547,9 @@ class Filesystem:
         file = self.files.get(inode.ino)
         if file is None:
             return
-        is_changed = inode.version not in (file.kernel_stamp[1], file.announced_version)
-        looks_unchanged = inode.size == file.kernel_size and inode.mtime == file.kernel_stamp[0]
+        kernel_mtime, kernel_version = file.kernel_stamp
+        is_changed = inode.version not in (kernel_version, file.announced_version)
+        looks_unchanged = inode.size == file.kernel_size and inode.mtime == kernel_mtime
         if inode.size > file.kernel_size and self._has_cached_handle(inode.ino):
             await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self._grow_in_kernel, inode)
         elif is_changed and looks_unchanged and self._has_cached_handle(inode.ino):
@@ -605,6 +614,7 @@ class Filesystem:
         """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes."""
         inode = self.local_view(inode)
         with self.using(inode.ino) as file:
+            # The kernel's pages can stay only if every handle has seen exactly this version.
             if inode.version not in file.page_versions.values() or len(set(file.page_versions.values())) > 1:
                 loop = asyncio.get_running_loop()
                 grown = inode.size > file.kernel_size
@@ -625,6 +635,8 @@ class Filesystem:
     # ---- Background work
 
     def start_flush(self, file: OpenFile, up_to: staging.StagingFile | None = None) -> None:
+        """Commit a file's staged writes in the background. See `OpenFile.flush` for `up_to`."""
+
         async def flush() -> None:
             with self.using(file.ino) as open_file:
                 await self._flush_quietly(open_file, up_to)
@@ -701,6 +713,7 @@ class Filesystem:
 
 
 def _remember(known: OrderedDict[int, T], ino: int, value: T) -> None:
+    """Store a value as the newest entry, and drop the oldest one if there are more than _MAX_REMEMBERED_FILES."""
     known.pop(ino, None)
     known[ino] = value
     if len(known) > _MAX_REMEMBERED_FILES:

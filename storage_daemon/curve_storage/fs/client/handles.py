@@ -44,6 +44,7 @@ class HandleTable:
         data = path.read_bytes()
         self._count = len(data) // _RECORD.size
         self._limit = _COMPACTION_THRESHOLD
+        """The number of records beyond which the log is compacted."""
         for change in _RECORD.iter_unpack(data[: self._count * _RECORD.size]):
             self._apply(*change)
 
@@ -54,10 +55,12 @@ class HandleTable:
         self._append(_RELEASED, handle, ino, 0)
 
     def on_lock(self, ino: int, handle: int, owner: int) -> None:
+        """Record that a lock owner may hold locks through a handle, so that they are released when it is closed."""
         if owner not in self.by_inode.get(ino, {}).get(handle, ()):
             self._append(_LOCKED, handle, ino, owner)
 
     def has_locked(self, ino: int, owner: int) -> bool:
+        """Return whether a lock owner may hold locks on a file."""
         return ino in self.ever_locked and any(owner in owners for owners in self.by_inode[ino].values())
 
     def on_unlock(self, ino: int, owner: int) -> None:
@@ -95,6 +98,7 @@ class HandleTable:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
             self._count += 1
         except OSError:
+            # An open or a lock can still be refused. The other changes have already happened.
             if kind in (_OPENED, _LOCKED):
                 raise
             # The log now lacks this record, so rewrite it as soon as the disk allows.
@@ -105,6 +109,7 @@ class HandleTable:
                 self._compact()
 
     def _apply(self, kind: int, handle: int, ino: int, owner: int) -> None:
+        """Update the in-memory state for one record. In records about errors, `owner` is the errno, and 0 clears it."""
         handles = self.by_inode.setdefault(ino, {})
         if kind in (_OPENED, _LOCKED):
             handles.setdefault(handle, set())
@@ -139,24 +144,24 @@ class HandleTable:
 
     def _compact(self) -> None:
         """Atomically replace the log with the records that describe the current state."""
-        changes = []
+        records = []
         for ino, handles in self.by_inode.items():
             for handle, owners in handles.items():
-                changes += [(_OPENED, handle, ino, 0), *((_LOCKED, handle, ino, owner) for owner in owners)]
+                records += [(_OPENED, handle, ino, 0), *((_LOCKED, handle, ino, owner) for owner in owners)]
                 if handle in self.errors:
-                    changes.append((_FAILED, handle, ino, self.errors[handle]))
+                    records.append((_FAILED, handle, ino, self.errors[handle]))
                 if handle in self.reported:
-                    changes.append((_REPORTED, handle, ino, 0))
-        changes += [(_INODE_ERROR, 0, ino, error_number) for ino, error_number in self.inode_errors.items()]
-        changes += [(_EVER_LOCKED, 0, ino, 0) for ino in self.ever_locked]
+                    records.append((_REPORTED, handle, ino, 0))
+        records += [(_INODE_ERROR, 0, ino, error_number) for ino, error_number in self.inode_errors.items()]
+        records += [(_EVER_LOCKED, 0, ino, 0) for ino in self.ever_locked]
         fresh = self._path.with_suffix(".new")
-        fresh.write_bytes(b"".join(_RECORD.pack(*change) for change in changes))
+        fresh.write_bytes(b"".join(_RECORD.pack(*record) for record in records))
         file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)
         fresh.rename(self._path)
         os.close(self._file)
         self._file = file
-        self._count = len(changes)
-        self._limit = 2 * len(changes) + _COMPACTION_THRESHOLD
+        self._count = len(records)
+        self._limit = 2 * len(records) + _COMPACTION_THRESHOLD
 
     def close(self) -> None:
         os.close(self._file)

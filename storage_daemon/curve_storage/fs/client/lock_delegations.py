@@ -54,6 +54,7 @@ _RECALL_WAIT_SECONDS: Final = 2.0
 """Seconds that lock requests wait for a recall, counted from its start. The file then counts as locked."""
 _RETRY_SECONDS: Final = 1.0
 _DELEGATED: Final = (errno.EBUSY, errno.EALREADY)
+"""The metaserver's refusals while a file's locks are delegated: to another mount, or to this one."""
 _HEADER: Final = Struct("<II")
 _WHOLE_FILE: Final = FileLock(0, 0, 0, MAX_INT64, exclusive=True)
 
@@ -135,6 +136,7 @@ class LockDelegations:
                     self._filesystem.delegated_lock_requests += 1
                     self._count_request(command)
                     return None
+                # The command cannot run locally. Return the delegation, and then send it to the metaserver.
                 self._pause(ino)
                 delegation.end()
                 continue
@@ -205,6 +207,7 @@ class LockDelegations:
         return self._activities.get(ino)
 
     def _pause(self, ino: int) -> None:
+        """Do not ask for a delegation of this file for CONTENDED_SECONDS."""
         if (activity := self._activity_of(ino)) is not None:
             activity.paused_until = self._now() + CONTENDED_SECONDS
 
@@ -247,6 +250,7 @@ class LockDelegations:
                 requested_at = self._now()
                 held = (await self._metadata.execute(ino, DelegateLocks(ino))).held
                 if held is None:
+                    # The metaserver has refused, so there is nothing to return.
                     self._pause(ino)
                     self._remove_file(ino)
                     return
@@ -255,6 +259,7 @@ class LockDelegations:
             else:
                 delegation.held = held
                 delegation.valid_until = requested_at + LEASE_VALID_SECONDS
+                # Wake the requests that wait for the grant. Later ones wait on the same event for the return.
                 delegation.changed.set()
                 delegation.changed.clear()
                 with suppress(TimeoutError):
@@ -267,6 +272,8 @@ class LockDelegations:
             self._forget(ino)
 
     def _start_return(self, command: ReturnLocks) -> None:
+        """Return a delegation in the background. Lock requests for the file wait until that is done."""
+
         async def send() -> None:
             try:
                 await self._send_return(command)

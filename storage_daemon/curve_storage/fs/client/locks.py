@@ -2,6 +2,8 @@
 
 Locks also make data visible across mounts: staged writes are flushed before a lock is released, and the kernel's cached
 pages are dropped when one is acquired.
+
+The metaserver does not queue lock requests, so a blocking request polls until the lock is free.
 """
 
 from __future__ import annotations
@@ -121,13 +123,14 @@ class LockManager:
                 return
             if cancelled:
                 raise asyncio.CancelledError
+            # Poll with a query, which is cheaper than the command that acquires the lock.
             while True:
                 await asyncio.sleep(backoff.next())
                 if backoff.attempts > _PROMPT_POLLS:
                     if quota_dir < 0:
                         quota_dir = (await self._filesystem.query_inode(ino, GetInode(ino))).quota_dir
                     await self._wait_for_poll(ino, quota_dir)
-                if await self.find_conflict(ino, lock, False) is None:
+                if await self.find_conflict(ino, lock, wait=False) is None:
                     break
 
     async def _wait_for_poll(self, ino: int, quota_dir: int) -> None:
@@ -140,7 +143,7 @@ class LockManager:
 
     async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
         with suppress(BlockingIOError):
-            await self.acquire(ino, handle, lock, False)
+            await self.acquire(ino, handle, lock, wait=False)
             return True
         # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
         if lock.is_flock:

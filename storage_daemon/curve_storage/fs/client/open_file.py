@@ -179,12 +179,16 @@ class OpenFile:
         # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
         staged = [part for staging_file in self.staging_files for part in staging_file.parts(offset, offset + size)]
         end = min(offset + size, max((staging_file.extents.end for staging_file in self.staging_files), default=0))
-        if staged and len(staged[-1][1]) == size:
-            return staged[-1][1]
+        if staged:
+            _, newest_data = staged[-1]
+            if len(newest_data) == size:
+                # One staged write covers the whole range, so the committed content is not needed.
+                return newest_data
         stored = await self._read_committed(offset, size)
         if not staged and len(stored) >= end - offset:
             return stored
         data = bytearray(stored)
+        # Staged writes may have extended the file. Any gap before them reads as zeros.
         data += bytes(max(0, end - offset - len(data)))
         for start, part in staged:
             data[start - offset : start - offset + len(part)] = part
@@ -230,6 +234,7 @@ class OpenFile:
         await self._commit_all(list(self.staging_files))
 
     async def _commit_all(self, staging_files: list[StagingFile]) -> None:
+        """Commit staging files in order. If one fails, drop all staged writes of the file and raise the error."""
         try:
             for staging_file in staging_files:
                 # Run each commit as its own coroutine, because the metaserver caches its replies until the coroutine
@@ -273,8 +278,8 @@ class OpenFile:
         batches = list(_batches_of(staging_file))
         journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
         for batch, ranges in enumerate([] if journaled else batches):
-            begun = staging_file in self._uploads
-            slices = await (self._wait_for_upload(staging_file) if begun else self._upload(staging_file, ranges))
+            is_uploading = staging_file in self._uploads
+            slices = await (self._wait_for_upload(staging_file) if is_uploading else self._upload(staging_file, ranges))
             await self._commit(
                 Write(self.ino, slices, staging_file.time, reserved=True),
                 staging_file.request_id(ranges),
@@ -282,7 +287,8 @@ class OpenFile:
             )
             # Record the progress, so that the next data process does not commit this batch again.
             if batch + 1 < len(batches):
-                staging_file.mark_committed(ranges[-1][1])
+                _, committed_end = ranges[-1]
+                staging_file.mark_committed(committed_end)
         staging_file.remove()
         self.staging_files.remove(staging_file)
 
@@ -387,6 +393,7 @@ class OpenFile:
         """Append data at the end of the file as all mounts see it, and commit it before returning."""
         async with self.flushing:
             await self._flush()
+            # Try again if another mount has moved the end of the file so that a slice would cross a chunk boundary.
             while True:
                 end = (await self.content.get_inode()).size
                 slices = await self._create_slices(_split_at_chunks(end, end + len(data)), partial(_part, data, end))
@@ -404,11 +411,11 @@ class OpenFile:
             return self._record_change(await self._execute_until_done(request_id, command), by_the_kernel=content)
 
     async def _execute_until_done(self, request_id: int, command: SetAttributes | Allocate) -> Inode | None:
-        while (
-            reply := await self._metadata.execute(self.ino, command, request_id, expected=(errno.EINPROGRESS,))
-        ).errno:
-            pass
-        return reply.inode
+        """Repeat a command while it replies with EINPROGRESS, as the truncation of a large file does."""
+        while True:
+            reply = await self._metadata.execute(self.ino, command, request_id, expected=(errno.EINPROGRESS,))
+            if not reply.errno:
+                return reply.inode
 
     def _record_change(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
         """Take note of the inode that a change by this mount has produced, and return it adjusted for staged writes.
@@ -421,7 +428,9 @@ class OpenFile:
             if self.announced_version == inode.version - 1:
                 self.announced_version = inode.version
             for handle, version in self.page_versions.items():
-                self.page_versions[handle] = version + (version == inode.version - 1)
+                # Pages that were current before this change are current after it.
+                if version == inode.version - 1:
+                    self.page_versions[handle] = inode.version
         self._on_changed(inode)
         return self.local_view(inode)
 
@@ -450,6 +459,7 @@ def _part(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes
 
 
 def _split_at_chunks(start: int, end: int) -> list[tuple[int, int]]:
+    """Split a range of a file at the chunk boundaries, which no slice may cross."""
     return list(itertools.pairwise([start, *range((start // CHUNK_SIZE + 1) * CHUNK_SIZE, end, CHUNK_SIZE), end]))
 
 

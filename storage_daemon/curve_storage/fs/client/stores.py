@@ -1,4 +1,9 @@
-"""The clients of all object stores of a file system. They find the store of an object, and choose one for new data."""
+"""The clients of all object stores of a file system. They find the store of an object, and choose one for new data.
+
+A slice records the ID of the store to which its objects were written. A *drain* moves all objects of a store to another
+one, after which `StoreTable.resolve` leads from the old ID to the new store. Each store has a *marker* object that
+names the file system, so that a wrong or empty store is not mistaken for lost data.
+"""
 
 from __future__ import annotations
 
@@ -228,6 +233,7 @@ class StoreSet:
         try:
             for store_id in candidates:
                 try:
+                    # Test a store that has failed before, unless it is the last one to try.
                     if store_id in self._avoided_until and store_id != candidates[-1]:
                         await self._probe(store_id)
                     result = await attempt(store_id)
@@ -236,6 +242,7 @@ class StoreSet:
                     errors.append(error)
                 except _TryAnotherStoreError as error:
                     self._avoided_until[store_id] = now() + _UNAVAILABLE_SECONDS
+                    # The first error is raised. An outage goes before NoSpace, because that store may have room.
                     errors.insert(0, error.reason)
                 else:
                     self._avoided_until.pop(store_id, None)
@@ -291,4 +298,10 @@ class StoreSet:
         """
         spaces = await gather_or_cancel(map(self.space_of, self.table.writable))
         known = [each for each in spaces if each is not None]
-        return StoreSpace(*map(sum, zip(*known, strict=True))) if len(known) == len(spaces) else None
+        if len(known) != len(spaces):
+            return None
+        return StoreSpace(
+            total=sum(each.total for each in known),
+            free=sum(each.free for each in known),
+            limit=sum(each.limit for each in known),
+        )

@@ -85,6 +85,7 @@ class WriteBudgets:
                 continue
             if reply.bytes:
                 break
+            # The budget is empty. The timeout starts again whenever the worker has freed something.
             if reply.reclaimable < reclaimable:
                 deadline = now() + MAX_WAIT_SECONDS
             reclaimable = reply.reclaimable
@@ -111,6 +112,7 @@ class WriteBudgets:
         """
         if not self.keeps_small_files(inode) and any([end <= INLINE_LIMIT for _, end in ranges]):
             return False
+        # Only small writes that end beyond INLINE_LIMIT use the budget. They stay inline until a compaction.
         size = sum([end - start for start, end in ranges if end - start <= INLINE_LIMIT < end])
         if not size:
             return True

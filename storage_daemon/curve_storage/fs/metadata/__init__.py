@@ -10,4 +10,12 @@ Each command gets a fresh `Partition`, which buffers its changes. If the command
 - `partition`, `state`, `keys`: one request's view of the store, the partition's own state, and the key layout.
 - `sessions`: exactly-once execution of a mount's commands.
 - `dump_import`, `consistency`: the logic of `curve fs import` and `curve fs fsck`.
+
+These terms are used throughout:
+
+- A *partition* is the part of a file system's metadata that one Raft group replicates.
+- A *quota directory* is a directory directly below the root with limits of its own. Each shared PVC is one.
+- A *slice* maps a written range of a file to its data, which is in objects or *inline*, in the metadata itself.
+- A *session* is the record of one mount, or of one maintenance worker or command.
+- The *partition's clock* counts milliseconds. Only commands advance it, so all replicas agree on it.
 """

@@ -1,6 +1,9 @@
 """Execute a committed command, producing its reply and the keys that it changes.
 
 The result is the same on every replica, because it depends only on the stored keys and on the Raft log entry.
+
+A command comes from an administrator or from a session, which is a mount or a maintenance worker. An administrator's
+commands are idempotent. A session's commands are not, so their replies are cached for retries (see `sessions`).
 """
 
 from __future__ import annotations
@@ -129,41 +132,68 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_NO_LEASES)
     if isinstance(command, DropPartition):
         partition.state = PartitionState(dropped=True)
-        return CommandOutcome(
-            encode(Reply()), partition.changes(), ((partition.prefix, keys.prefix_end(partition.prefix)),)
-        )
+        # The range is deleted before the changes are applied, so the new state is the only key that remains.
+        all_keys = (partition.prefix, keys.prefix_end(partition.prefix))
+        return CommandOutcome(encode(Reply()), partition.changes(), ranges=(all_keys,))
     if isinstance(command, ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
     # Even if this partition has been imported completely, others may be missing.
     if isinstance(command, FormatPartition) and partition.get(keys.IMPORT) is not None:
         return CommandOutcome(encode(Reply(errno.EEXIST)), {})
     if isinstance(command, FormatPartition) and not partition.exists:
-        partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall, encrypted=command.encrypted)
-        partition.state.trash_retention_ms = command.trash_retention * 1000
-        quotas.set_quota(partition, SetQuota(command.max_bytes, command.max_files))
-        directories.create_root(partition, command.time)
+        _format(partition, wall, command)
     elif not partition.exists or partition.state.dropped:
         return CommandOutcome(missing_partition_error(header), {})
+
     partition.tick(wall)
-    write_leases = {lease_id for lease_id, lease in partition.state.leases.items() if not lease.reinstated}
-    if not header.session:
-        try:
-            reply = _execute_admin_command(partition, command)
-            read_leases.check_changes(stored, partition, write_leases)
-            return CommandOutcome(encode(reply), partition.changes(), stale_names=partition.stale_names)
-        except (OSError, LeaseConflictError) as error:
-            reply = error_reply(command, error)
-        changes = _roll_back(stored, partition, wall, reply).changes() if reply.leased else {}
-        return CommandOutcome(encode(reply), changes)
+    if header.session:
+        return _run_for_session(stored, partition, header, wall, command)
+    return _run_for_administrator(stored, partition, wall, command)
+
+
+def _format(partition: Partition, wall: int, command: FormatPartition) -> None:
+    """Give a new partition its state, its quota and its root directory."""
+    partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall, encrypted=command.encrypted)
+    partition.state.trash_retention_ms = command.trash_retention * 1000
+    quotas.set_quota(partition, SetQuota(command.max_bytes, command.max_files))
+    directories.create_root(partition, command.time)
+
+
+def _live_write_leases(partition: Partition) -> set[int]:
+    """Return the IDs of the write leases whose inodes no reader can have cached. Call this before the command runs."""
+    return {lease_id for lease_id, lease in partition.state.leases.items() if not lease.reinstated}
+
+
+def _run_for_administrator(stored: KeyReader, partition: Partition, wall: int, command: Command) -> CommandOutcome:
+    """Run an administrator's command, and discard its changes if it fails."""
+    write_leases = _live_write_leases(partition)
+    try:
+        reply = _execute_admin_command(partition, command)
+        read_leases.check_changes(stored, partition, write_leases)
+        return CommandOutcome(encode(reply), partition.changes(), stale_names=partition.stale_names)
+    except (OSError, LeaseConflictError) as error:
+        reply = error_reply(command, error)
+    # A command that a lease has blocked still advances the clock by which that lease expires.
+    changes = _roll_back(stored, partition, wall, reply).changes() if reply.leased else {}
+    return CommandOutcome(encode(reply), changes)
+
+
+def _run_for_session(
+    stored: KeyReader, partition: Partition, header: RequestHeader, wall: int, command: Command
+) -> CommandOutcome:
+    """Run a session's command exactly once. If it fails, its changes are discarded, but its arrival is recorded."""
+    write_leases = _live_write_leases(partition)
     session = sessions.load(partition, header.session)
     if (refusal := session.rejection(header)) is not None:
         return CommandOutcome(refusal, {})
-    silent = session.check_silence(partition.state, command)
+    was_silent = session.check_silence(partition.state, command)
     # If the command is a retry, this is its cached reply.
     result = session.on_command(header, partition.state.clock)
     is_duplicate = result is not None
+
     if result is None:
-        if isinstance(command, RenewSession) and command.resume and not silent:
+        # A request to resume that itself ends a long silence says nothing about the writes staged during that time.
+        if isinstance(command, RenewSession) and command.resume and not was_silent:
             session.overdue = False
         # Read leases are checked after the command has modified the session, so keep a copy for the rollback.
         unchanged_session = replace(session, journals=dict(session.journals))
@@ -182,10 +212,16 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
             session.cache_conflict(header, result)
         elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
             session.cache_reply(header, result)
+
     sessions.store(partition, header.session, session)
-    is_leased = isinstance(command, ReplayJournal) and command.lease in write_leases
-    changes = partition.changes()
-    return CommandOutcome(result, changes, (), partition.stale_names, partition.ended_leases, is_duplicate, is_leased)
+    return CommandOutcome(
+        result,
+        partition.changes(),
+        stale_names=partition.stale_names,
+        ended_leases=partition.ended_leases,
+        is_duplicate=is_duplicate,
+        is_leased=isinstance(command, ReplayJournal) and command.lease in write_leases,
+    )
 
 
 def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) -> Partition:
@@ -203,6 +239,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
         fail(errno.EINVAL)
     match command:
         case FormatPartition():
+            # `execute` has just formatted the partition, or this is a retry.
             return UsageReply(usage=partition.state.usage)
         case SetQuota():
             return quotas.set_quota(partition, command)
@@ -228,6 +265,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
         case SetStores():
             return stores.set_table(partition, command)
         case SetKeyRecord():
+            # A record begins with its version, so the greater one is the newer one.
             partition.put(keys.KEY_RECORD, max(command.record, partition.get(keys.KEY_RECORD) or b""))
             return Reply()
         case HoldGarbage():
@@ -247,6 +285,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
+    """Mark a session as ended for good, and release its quota reservations and write leases."""
     session.ended = True
     session.replies = {}
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
@@ -336,6 +375,7 @@ def _execute_mount_command(
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
     if partition.state.captures and command.traits.changes is not Changes.NOTHING:
         snapshot_pages.check_not_frozen(partition)
+    # The mount was out of contact for so long that its staged writes are too old to be applied.
     if session.overdue and isinstance(command, Write):
         fail(errno.ETIME)
     if journaled.changes_content(command):
@@ -385,6 +425,7 @@ def _execute_mount_command(
         case RequestSpace():
             return space.request_space(partition, session_id, command)
         case RefuseGrowth():
+            # The leader proposes this in place of a command for which a metaserver's disk has no room.
             fail(errno.ENOSPC)
         case RenewSession():
             if command.limit:

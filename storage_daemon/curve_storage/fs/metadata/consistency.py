@@ -108,12 +108,12 @@ def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
     places |= _find_entries(partition, ancestors)
     found = {}
     for ino in inos:
-        at = ino
+        current = ino
         parts = list[bytes]()
-        while at != ROOT_INO and at in places and len(parts) < _MAX_PATH_DEPTH:
-            at, name = places[at]
+        while current != ROOT_INO and current in places and len(parts) < _MAX_PATH_DEPTH:
+            current, name = places[current]
             parts.append(name)
-        if at == ROOT_INO:
+        if current == ROOT_INO:
             found[ino] = b"/" + b"/".join(reversed(parts))
     return found
 
@@ -160,12 +160,14 @@ class _ConsistencyCheck:
         self._directories = array("I", [0]) * len(self._inos)
         self._unlinked: set[int] = set()
         self._rooted = {ROOT_INO}
+        """The directories whose chain of parents is known to lead to the root."""
         self._trash_links: Counter[int] = Counter()
         self._trashed_quota_dirs: set[int] = set()
         self._used: defaultdict[int, QuotaUsage] = defaultdict(QuotaUsage)
         """The recomputed usage of each quota directory."""
         self._space: defaultdict[int, SpaceUsage] = defaultdict(SpaceUsage)
         self._file_references: Counter[bytes] = Counter()
+        """For the key of each shared slice, how many files have it. The next counter does the same for snapshots."""
         self._snapshot_references: Counter[bytes] = Counter()
 
     def run(self) -> Iterator[Problem]:
@@ -206,11 +208,12 @@ class _ConsistencyCheck:
         yield from _check_usage(ROOT_INO, "the file system", other_partitions.own_usage(self._partition), found)
 
     def _index_of(self, ino: int) -> int | None:
+        """Return the position of an inode in `_inos` and in the arrays of counters, or None if it does not exist."""
         at = bisect_left(self._inos, ino)
         return at if at < len(self._inos) and self._inos[at] == ino else None
 
     def _check_entry(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        """Check a directory entry, and count it for its parent (`above`) and for the inode that it names (`below`)."""
+        """Check a directory entry, and count it for its parent directory and for the inode that it names."""
         (ino,) = keys.unpack(key, 1)
         name = key[9:]
         entry = directories.decode_entry(value)
@@ -221,11 +224,11 @@ class _ConsistencyCheck:
         is_referral = ino == ROOT_INO and self._partition.is_referral(entry.ino)
         if parent is not None and parent.quota_dir:
             self._space[parent.quota_dir].metadata += long_name_bytes(name)
-        if (above := self._index_of(ino)) is not None:
-            self._entries[above] += 1
-            self._directories[above] += is_referral or (child is not None and child.is_directory)
-        if (below := self._index_of(entry.ino)) is not None:
-            self._names[below] += 1
+        if (parent_index := self._index_of(ino)) is not None:
+            self._entries[parent_index] += 1
+            self._directories[parent_index] += is_referral or (child is not None and child.is_directory)
+        if (child_index := self._index_of(entry.ino)) is not None:
+            self._names[child_index] += 1
         if parent is None or not parent.is_directory or not parent.links:
             yield ino, f"the inode has the entry {name!r} but is not an existing directory"
         elif is_referral:
@@ -251,6 +254,7 @@ class _ConsistencyCheck:
             yield ino, f"the listing position of the entry {name!r} will be assigned again"
 
     def _check_position(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        """Check an entry of the listing index, whose value is an inode number of 8 bytes and a name."""
         ino, position = keys.unpack(key, 2)
         found = self._partition.get(keys.key(keys.ENTRY, ino) + value[8:])
         if found is None or directories.decode_entry(found).position != position:
@@ -344,6 +348,7 @@ class _ConsistencyCheck:
             yield ino, "a slice that awaits the deletion of its objects has none"
 
     def _check_space(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        # The key without a number has the sum for the whole partition.
         if key == keys.SPACE:
             ino = ROOT_INO
             found = SpaceUsage()
@@ -444,14 +449,14 @@ class _ConsistencyCheck:
 
     def _is_rooted(self, directory: Inode) -> bool:
         """Return whether a directory's chain of parents leads to the root, without a gap or a cycle."""
-        way: set[int] = set()
-        at: Inode | None = directory
-        while at is not None and at.ino not in self._rooted and at.ino not in way:
-            way.add(at.ino)
-            at = _read_inode(self._partition, at.parent)
-        if at is None or at.ino in way:
+        visited: set[int] = set()
+        current: Inode | None = directory
+        while current is not None and current.ino not in self._rooted and current.ino not in visited:
+            visited.add(current.ino)
+            current = _read_inode(self._partition, current.parent)
+        if current is None or current.ino in visited:
             return False
-        self._rooted |= way
+        self._rooted |= visited
         return True
 
     def _check_quota_dir(self, key: bytes, value: bytes) -> Iterator[Problem]:

@@ -46,10 +46,12 @@ def import_page(partition: Partition, request: ImportPage) -> int:
     The sender has already checked the dump with `consistency`.
     """
     attempt = request.attempt.to_bytes(8)
-    begun = partition.get(keys.IMPORT)
-    if begun != attempt and (begun is not None or partition.exists):
+    owning_attempt = partition.get(keys.IMPORT)
+    # Another import has begun to fill the partition, or it was formatted in the ordinary way.
+    if owning_attempt != attempt and (owning_attempt is not None or partition.exists):
         return errno.EEXIST
     try:
+        # Decode every value before any is stored. A KeyError means a kind of key that must not be imported.
         for key, value in request.pairs:
             IMPORTED_KINDS[key[:1]](value)
     except (KeyError, msgspec.DecodeError):

@@ -1,4 +1,9 @@
-"""One request's transactional view of a partition: its changes take effect together or not at all."""
+"""One request's transactional view of a partition: its changes take effect together or not at all.
+
+A `Partition` reads from the key-value store and buffers every write. It also keeps the books that all operations share:
+it checks write leases when an inode is read, charges the quotas, and updates the space usage. `changes` returns the
+result for the caller to store. A request that fails just drops its `Partition`.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +130,7 @@ class Partition:
         self._stored = stored
         self._bypass_session = bypass_session
         self._inodes: dict[int, Inode] = {}
+        """The inodes that the request has read or changed, so that each has only one object."""
         self.space_changes: dict[int, SpaceUsage] = {}
         if state is None and (found := self.get(keys.STATE)) is not None:
             state = decode_state(found)
@@ -186,6 +192,7 @@ class Partition:
         return ino >> INO_BITS != self.number
 
     def _check_lease(self, inode: Inode) -> None:
+        """Raise LeaseConflictError if another mount has leased an inode. If its lease has ended, clear the ID."""
         if self._bypass_session is BYPASS_ALL_LEASES:
             return
         if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
@@ -269,6 +276,7 @@ class Partition:
         quota_dir = self.get_quota_dir(ino)
         if ino and (quota_dir is None or quota_dir.in_trash or self.has_too_much_deleted(quota_dir)):
             return 0
+        # The limits of both the file system, which has the number 0, and the quota directory apply.
         for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
             if usage.max_bytes:
                 promised = sum([each.bytes - each.used_bytes for each in self.leases_in(within).values()])
@@ -328,6 +336,7 @@ class Partition:
             self.require_no_leases(quota_dir)
             fail(errno.ENOSPC)
         if free_bytes < sum([each.bytes for each in self.reservations_in(quota_dir)]):
+            # The change would fit without the reservations. The lease ID 0 tells the client to recall them.
             raise LeaseConflictError(0, InodeLease(0, quota_dir), quota_dir)
 
     def _count_deleted(self, inode: Inode, size: int | None) -> None:
@@ -368,6 +377,7 @@ class Partition:
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
         """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space."""
         has_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
+        # Other inodes used no space before and use none now, so their stored version need not be read.
         if has_content or inode.xattr_bytes or inode.target or self.removes_xattrs:
             change = self.space_change(inode.quota_dir)
             if not deleted:
@@ -380,6 +390,7 @@ class Partition:
         usage.add(change)
         if usage == _NO_SPACE_USED:
             self.delete(_space_key(quota_dir))
+            # The record of a removed quota directory is kept only while space is charged to it.
             if quota_dir and self.get(removed := keys.key(keys.REMOVED_QUOTA_DIR, quota_dir)) is not None:
                 self.delete(removed)
         else:

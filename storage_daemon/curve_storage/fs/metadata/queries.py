@@ -151,6 +151,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetListings():
             return _get_listings(partition, query.ino)
         case NextChunk():
+            # This raises LeaseConflictError if another mount may have unsent changes of the file.
             partition.find(query.ino)
             start = keys.key(keys.SLICE, query.ino)
             found = partition.scan(keys.key(keys.SLICE, query.ino, query.chunk), keys.prefix_end(start), 1)
@@ -252,6 +253,7 @@ def _describe_partition(partition: Partition, with_trash: bool) -> PartitionRepl
 
 
 def _peek_inode(partition: Partition, ino: int) -> InodeReply:
+    """Return an inode without recalling its lease. The ID of a lease that has ended is reported as 0."""
     inode = partition.peek(ino)
     if inode is not None and inode.lease not in partition.state.leases:
         inode.lease = 0
@@ -282,6 +284,7 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
     end = keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
         ino = int.from_bytes(value[:8])
+        # The inode of a referral is in another partition, so the client gets only its number.
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
         reply.entries.append(ListedEntry(value[8:], keys.position_of(key), inode))
         size += len(inode.target)
@@ -292,6 +295,7 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
 
 
 def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
+    """Return the complete listings of the directories whose inode numbers are near `wanted`. See `GetListings`."""
     reply = ListingsReply()
     anchor = partition.peek(wanted)
     if anchor is None:
@@ -322,6 +326,7 @@ def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
 
 
 def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
+    """Return the inodes and slices of the small files whose inode numbers are near `wanted`, for a mount to cache."""
     reply = SmallFilesReply()
     first = wanted - wanted % FILES_PER_GROUP
     quota_dir = partition.inode(wanted).quota_dir

@@ -68,6 +68,7 @@ class MountSession(msgspec.Struct, array_like=True):
 
     def may_commit(self, object_number: int) -> bool:
         """Return whether an object that this session has uploaded can still become part of a file."""
+        # The high bits of an object number are the generation of the process that uploaded the object.
         return not self.ended and object_number >= max(
             self.oldest_object, self.oldest_generation << OBJECT_COUNTER_BITS
         )
@@ -78,10 +79,11 @@ class MountSession(msgspec.Struct, array_like=True):
         Call this before `on_command`. The partition's clock advances only while commands arrive, so an outage of the
         whole cluster does not count.
         """
-        known = self.limit > 0
+        # The command that first sets the limit is not measured against it.
+        had_limit = self.limit > 0
         if isinstance(command, RenewSession) and command.limit:
             self.limit = command.limit
-        silent = known and state.clock - self.last_seen > self.limit
+        silent = had_limit and state.clock - self.last_seen > self.limit
         if silent:
             self.overdue = True
             self.last_late_lease = state.last_lease_id
@@ -101,21 +103,25 @@ class MountSession(msgspec.Struct, array_like=True):
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
         self.generation = header.generation
         self.last_seen = clock
-        known = self.replies.get(_cache_key(header))
-        put_off = self.replies.get(-header.number)
-        self.replies = {
-            name: answer
-            for name, answer in self.replies.items()
-            if (
-                answer.number >= self.low if answer.generation == header.generation else name > 0 and not header.settled
-            )
-        }
-        if put_off is not None and put_off.generation == header.generation:
-            return put_off.reply
-        if known is None or (not header.request_id and known.generation != header.generation):
+        cached = self.replies.get(_cache_key(header))
+        # A lease conflict is cached only under the sequence number, even if the command has a request ID.
+        same_attempt = self.replies.get(-header.number)
+        self.replies = {key: each for key, each in self.replies.items() if self._is_needed(key, each, header)}
+        if same_attempt is not None and same_attempt.generation == header.generation:
+            return same_attempt.reply
+        # Each process numbers its commands anew, so only a request ID identifies a command of an earlier one.
+        if cached is None or (not header.request_id and cached.generation != header.generation):
             return None
-        self.cache_reply(header, known.reply)
-        return known.reply
+        # Store it again under this attempt's generation and number, so that it is kept until this process has it.
+        self.cache_reply(header, cached.reply)
+        return cached.reply
+
+    def _is_needed(self, key: int, cached: CachedReply, header: RequestHeader) -> bool:
+        """Return whether the data process that sent `header` may still ask for a cached reply."""
+        if cached.generation == header.generation:
+            return cached.number >= self.low
+        has_request_id = key > 0
+        return has_request_id and not header.settled
 
     def cache_reply(self, header: RequestHeader, reply: bytes) -> None:
         self.replies[_cache_key(header)] = CachedReply(header.generation, header.number, reply)
@@ -198,4 +204,5 @@ def list_open(partition: Partition) -> dict[int, OpenSession]:
 
 def list_mounts(partition: Partition) -> list[int]:
     """Return the IDs of the open sessions that belong to mounts."""
+    # `register_maintenance` marks the other sessions with the time MAX_INT64.
     return [session for session, entry in list_open(partition).items() if entry.last_report != MAX_INT64]

@@ -9,6 +9,8 @@ that of an outdated version, which this mount never requests again.
 
 Nothing is synced, so after a power loss a later mount may find any mixture of old and new pages. It trusts the stamp
 only if the digest of the stamp and all checksums matches. It trusts data only where the checksums match.
+
+A *piece* is PIECE_SIZE bytes of the file. The *stamp* identifies the version of the file's content.
 """
 
 from __future__ import annotations
@@ -109,7 +111,9 @@ class CachedFile:
         self._digests: dict[int, int] | None = {} if new else None
         """The digest of each page of checksums, or None if they have not been computed yet."""
         self._changed: set[int] = set()
+        """The pages of checksums that have been written since their digests were computed."""
         self._total = 0
+        """The exclusive or of the digests of all pages."""
 
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
         for file in (self.descriptor, self._sums):
@@ -123,13 +127,16 @@ class CachedFile:
 
     def has(self, start: int, end: int) -> bool:
         """Return whether the cache has all data between the file offsets `start` and `end`."""
+        # Read the checksums of a long range in batches. A checksum of 0 means that the piece is absent.
         step = 16384 * PIECE_SIZE
         return all(0 not in self._read_checksums(at, min(at + step, end)) for at in range(align_down(start), end, step))
 
     def count_cached(self, start: int, end: int) -> int:
         """Return how many bytes of a nonempty range are cached. `start` must be a multiple of PIECE_SIZE."""
         sums = self._read_checksums(start, end)
-        return (len(sums) - sums.count(0)) * PIECE_SIZE - (align_up(end) - end if sums[-1] else 0)
+        present = len(sums) - sums.count(0)
+        beyond_end = align_up(end) - end if sums[-1] else 0
+        return present * PIECE_SIZE - beyond_end
 
     def _read_checksums(self, start: int, end: int) -> array[int]:
         length = (align_up(end) - start) // PIECE_SIZE * 4
@@ -203,11 +210,16 @@ class CachedFile:
         self._file_digest = digest
 
     def _file_digest_of(self, stamp: ContentStamp) -> int:
+        """Return the digest of the file's identity, a stamp and all checksums. Only changed pages are read again."""
         if self._digests is None:
-            pages = -((_HEADER.size - os.fstat(self._sums).st_size) // _PAGE)
-            self._digests, self._changed, self._total = {}, set(range(pages)), 0
+            checksum_bytes = os.fstat(self._sums).st_size - _HEADER.size
+            pages = (checksum_bytes + _PAGE - 1) // _PAGE
+            self._digests = {}
+            self._changed = set(range(pages))
+            self._total = 0
         for page in self._changed:
             self._total ^= self._digests.pop(page, 0)
+            # Trailing zeros stand for absent pieces, and must not make the digest depend on the file's length.
             if significant := os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE).rstrip(b"\0"):
                 self._digests[page] = _digest(page.to_bytes(8) + significant)
                 self._total ^= self._digests[page]
@@ -228,9 +240,12 @@ class CachedFile:
     def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
         """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`."""
         for start, end in ranges:
-            low, high = min(align_up(start), end), max(start, end if end == stamp.size else align_down(end))
+            # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short.
+            low = min(align_up(start), end)
+            high = max(start, end if end == stamp.size else align_down(end))
             for at in range(low, high, MiB):
                 self.put(at, read(at, min(MiB, high - at)))
+            # The rest of the range covers only a part of the piece at either end.
             for first, last in {(start, low), (max(low, high), end)}:
                 if first < last:
                     self._merge(first, read(first, last - first), stamp.size, len(ranges) <= _MAX_MERGED_RANGES)
@@ -243,8 +258,10 @@ class CachedFile:
         """
         first = align_down(offset)
         if worth_it:
-            length, (noted,) = min(PIECE_SIZE, size - first), self._read_checksums(first, first + 1)
-            is_new = not noted and first >= self.stamp.size
+            length = min(PIECE_SIZE, size - first)
+            (checksum,) = self._read_checksums(first, first + 1)
+            # A piece beyond the old end of the file consists of zeros.
+            is_new = not checksum and first >= self.stamp.size
             if (found := bytes(length) if is_new else self._read_piece(first, length)) is not None:
                 piece = bytearray(found)
                 piece[offset - first : offset - first + len(data)] = data

@@ -182,16 +182,20 @@ class DiskCache:
 
     def capacity(self) -> int:
         """Return the bytes that the cache may occupy, given its limits and the disk's free space. Raises OSError."""
-        return max(0, min(self._limits.size, self.used - self._shortfall(0, self._limits.free)[0]))
+        missing_bytes, _ = self._shortfall(0, self._limits.free)
+        return max(0, min(self._limits.size, self.used - missing_bytes))
 
     def has_room(self) -> bool:
         """Return whether the node's disk has room for more staged writes. Raises OSError.
 
         Unlike cached data, they may use a part of the space that the cache leaves free (see `system.headroom`).
         """
-        return self._shortfall(0, self._limits.free * MIN_FREE / KEEP_FREE)[0] <= 0
+        missing_bytes, _ = self._shortfall(0, self._limits.free * MIN_FREE / KEEP_FREE)
+        return missing_bytes <= 0
 
     def _submit_if_idle(self, ino: int, size: int, work: Callable[[], object]) -> None:
+        """Queue a change of `size` bytes for the cache's thread, or skip it if too much is waiting already."""
+
         def done(_: object) -> None:
             self._pending_bytes -= size
 
@@ -294,6 +298,7 @@ class DiskCache:
     # ---- Methods that run in the cache's thread
 
     def _attempt(self, ino: int, work: Callable[[], object]) -> None:
+        """Run a change of a cached file. If it fails, drop the file and log the error, unless that repeats."""
         try:
             work()
         except OSError as error:
@@ -339,6 +344,10 @@ class DiskCache:
         return True
 
     def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
+        """Update a cached file to the version `after`, by copying the ranges that a write has changed.
+
+        If the cache does not have the directly preceding version, the file starts again with only these ranges.
+        """
         ino = after.ino
         stamp = ContentStamp.of(after)
         known = None if before is None else ContentStamp.of(before)
@@ -373,7 +382,7 @@ class DiskCache:
     def _drop(self, ino: int) -> None:
         """Delete a cached file."""
         path = self._directory / str(ino)
-        held = -1
+        descriptor = -1
         try:
             with self._lock:
                 self.used -= self._sizes.pop(ino, 0)
@@ -383,11 +392,11 @@ class DiskCache:
                 with suppress(FileNotFoundError):
                     # Keep the file open until the lock is released. Freeing its blocks is slow, and the event loop may
                     # need the lock.
-                    held = os.open(path, os.O_PATH)
+                    descriptor = os.open(path, os.O_PATH)
                     path.unlink()
         finally:
-            if held >= 0:
-                os.close(held)
+            if descriptor >= 0:
+                os.close(descriptor)
 
     def _update_size(self, ino: int, used: int) -> None:
         with self._lock:
@@ -403,6 +412,7 @@ class DiskCache:
         disk = os.statvfs(self._directory)
         blocks = disk.f_blocks * share - disk.f_bavail
         inodes = disk.f_files * share - disk.f_favail
+        # Each cached file takes two inodes: one for its data, and one for its checksums.
         return int(blocks * disk.f_frsize) + size, int(inodes / 2)
 
     def _excess(self, size: int, ino: int) -> tuple[int, int]:
@@ -440,8 +450,8 @@ class DiskCache:
 
     def _scan(self, entries: Iterator[os.DirEntry[str]]) -> bool:
         """Index the next batch of existing cache files. Return False when there are no more."""
-        some = list(itertools.islice(entries, _SCAN_BATCH_SIZE))
-        for entry in some:
+        batch = list(itertools.islice(entries, _SCAN_BATCH_SIZE))
+        for entry in batch:
             if entry.name.isdigit() and (ino := int(entry.name)) not in self._sizes:
                 with suppress(FileNotFoundError):
                     used = 512 * entry.stat().st_blocks
@@ -450,5 +460,6 @@ class DiskCache:
                     with self._lock:
                         self.used += used
                         self._sizes[ino] = used
+                        # This process has not used the file yet, so it is the first to be evicted.
                         self._sizes.move_to_end(ino, last=False)
-        return bool(some)
+        return bool(batch)

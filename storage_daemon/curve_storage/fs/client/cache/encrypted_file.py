@@ -28,6 +28,7 @@ class EncryptedCachedFile(CachedFile):
         super().__init__(path, owner, new=new)
 
     def _purpose(self, offset: int, length: int) -> bytes:
+        """Return the context for which a piece is encrypted, so that it cannot be decrypted in another place."""
         return f"curve cached piece {self._name} {offset} {length}".encode()
 
     def _position(self, offset: int) -> int:

@@ -56,7 +56,9 @@ def claim(retained_directory: Path, filesystem: str, cache: Path) -> None:
     is kept.
     """
     mark = filesystem + MARKER_SUFFIX
-    for _, each in [] if cache.exists() else reversed(list_caches(retained_directory)):
+    candidates = [] if cache.exists() else list_caches(retained_directory)
+    for _, each in reversed(candidates):
+        # The rename fails if another mount has just claimed this cache.
         with suppress(OSError):
             if (each / mark).exists():
                 each.rename(cache)

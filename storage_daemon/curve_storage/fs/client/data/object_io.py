@@ -1,4 +1,9 @@
-"""Write and read the objects of slices, with checksums or encryption, read-ahead, and retries during outages."""
+"""Write and read the objects of slices, with checksums or encryption, read-ahead, and retries during outages.
+
+A slice's data is stored as objects of up to OBJECT_SIZE bytes, which are also called its *blocks*. Blocks are
+downloaded into memory in advance in two cases: *read-ahead* follows a sequential reader within one file, and
+*prefetching* loads small files that have not been opened yet. Both share one memory limit.
+"""
 
 from __future__ import annotations
 
@@ -63,13 +68,13 @@ async def gather_or_undo(
     coroutines: Iterable[Coroutine[Any, Any, T]], undo: Callable[[list[T]], Awaitable[None]]
 ) -> list[T]:
     """Run all coroutines to completion. If one fails, pass the others' results to `undo` and raise its error."""
-    ends = await asyncio.gather(*coroutines, return_exceptions=True)
-    results = [end for end in ends if not isinstance(end, BaseException)]
-    for end in ends:
-        if isinstance(end, BaseException):
+    outcomes = await asyncio.gather(*coroutines, return_exceptions=True)
+    results = [outcome for outcome in outcomes if not isinstance(outcome, BaseException)]
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException):
             with suppress(CurveError):
                 await undo(results)
-            raise end
+            raise outcome
     return results
 
 
@@ -185,14 +190,15 @@ class SliceStore:
         attempt = partial(self._write, ino, offset, length, read, read_into)
         deadline = None
         backoff = Backoff(0.1, 1.0)
-        retry = True
-        while retry:
+        while True:
             with suppress(NoSpace):
                 return await self._upload(attempt)
             now = self._metadata.clock.monotonic()
             deadline = deadline or now + SPACE_WAIT_SECONDS
-            if retry := now < deadline and (await self._metadata.execute(ino, RequestSpace(ino))).expected:
-                await asyncio.sleep(backoff.next())
+            # Report the full store. The reply says whether space is about to be freed.
+            if now >= deadline or not (await self._metadata.execute(ino, RequestSpace(ino))).expected:
+                break
+            await asyncio.sleep(backoff.next())
         # The worker may have freed the last garbage since the previous attempt.
         return await self._upload(attempt)
 
@@ -217,6 +223,7 @@ class SliceStore:
         read_into: ReadInto | None,
         store: int,
     ) -> Slice:
+        """Upload a range of a file to one store. If any of its objects fails, try to delete the others."""
         message = self.stores.new_slice_cipher()
         objects = self.allocate(store)
 
@@ -300,6 +307,7 @@ class SliceStore:
 
     async def read(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes | memoryview:
         """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
+        # From here on, offsets count from the start of the slice.
         start, end = start - file_slice.offset, end - file_slice.offset
         if file_slice.objects is None:
             return self.read_inline(file_slice)[start:end] if file_slice.data else bytes(end - start)
@@ -307,21 +315,22 @@ class SliceStore:
         for block in range(start // OBJECT_SIZE, (end - 1) // OBJECT_SIZE + 1):
             low, high = max(start, block * OBJECT_SIZE), min(end, (block + 1) * OBJECT_SIZE)
             key = (ino, file_slice.objects.name(ino, block))
-            if (whole := self._blocks.get(key)) is not None:
+            # Use the block if it was requested in advance, and record that this was worthwhile.
+            if (download := self._blocks.get(key)) is not None:
                 self._blocks.move_to_end(key)
                 if key in self._prefetched:
                     self._prefetched.remove(key)
                     self._prefetch_budget += _BUDGET_PER_USED_BYTE * file_slice.length
                 if high == min(file_slice.length, (block + 1) * OBJECT_SIZE):
                     self._consumed.add(key)
-                if not whole.done():
-                    await asyncio.wait([whole])
+                if not download.done():
+                    await asyncio.wait([download])
             # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
-            if whole is None or whole.cancelled():
+            if download is None or download.cancelled():
                 parts.append(await self._get(ino, file_slice, low, high))
                 self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * (high - low)
             else:
-                parts.append(whole.result()[low - block * OBJECT_SIZE : high - block * OBJECT_SIZE])
+                parts.append(download.result()[low - block * OBJECT_SIZE : high - block * OBJECT_SIZE])
         return copy_if_small(parts[0]) if len(parts) == 1 else b"".join(parts)
 
     def prefetch(self, ino: int, file_slice: Slice) -> None:

@@ -1,4 +1,9 @@
-"""Read the committed content of a file, using slices from the metaserver and data from the object store."""
+"""Read the committed content of a file, using slices from the metaserver and data from the object store.
+
+The slices of each chunk (64 MiB of the file) are loaded when they are first needed, and cached. Where slices overlap,
+the newest one has the content. After a write, only the new slices are fetched. After a truncation or a compaction,
+which remove slices, the chunk is loaded again.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +75,7 @@ class _ChunkSlices:
         removals = (reply.inode.truncations, reply.layout)
         stale = self.after > 0 and self.removals != removals
         self.removals = removals
+        # The chunk counts as outdated until its last page has arrived.
         self.version = -1
         if stale:
             self.extents = ExtentMap()
@@ -138,6 +144,7 @@ class ContentReader:
             except NotFound as error:
                 missing = error
             after = await self.refresh()
+            # If the file has not changed, the object should still exist. Otherwise try again with the new slices.
             if (after.version, after.layout) == (before.version, before.layout):
                 raise Corruption(
                     "cannot read a file because one of its objects is missing from the object store",
@@ -159,6 +166,7 @@ class ContentReader:
         return min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if earlier_bytes else 0
 
     async def _read(self, start: int, end: int, ahead: int) -> Buffer:
+        """Return the bytes between two file offsets, and start to download the `ahead` bytes that follow them."""
         if start >= end:
             return b""
         parts = await self._parts(start, end)

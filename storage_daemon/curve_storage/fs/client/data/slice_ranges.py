@@ -1,4 +1,9 @@
-"""Fetch a range of a slice from the object store or the chunkservers, and verify or decrypt it."""
+"""Fetch a range of a slice from the object store or the chunkservers, and verify or decrypt it.
+
+Data can be verified only in whole units: a plain slice has a checksum for each piece of PIECE_SIZE bytes, and an
+encrypted one has an authentication tag for each ENCRYPTION_UNIT. Reads are therefore widened, and trimmed afterwards. A
+direct read needs *tickets*, which are permissions that the object server signs (see `objectstore.direct_reader`).
+"""
 
 from __future__ import annotations
 
@@ -92,18 +97,23 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
 
 
 async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start: int, end: int) -> _Result | None:
+    """Read a range of an unencrypted slice directly. Return None if that fails or the data does not verify.
+
+    Only the blocks of 4 KiB around the range are needed. For the rest of the first and the last piece, the chunkserver
+    can send just a checksum, which is enough to verify the whole piece.
+    """
     assert file_slice.objects is not None
-    base = start - start % OBJECT_SIZE
+    object_start = start - start % OBJECT_SIZE
     low = start - start % BLOCK_SIZE
     high = end + -end % BLOCK_SIZE
     piece_end = end + -end % PIECE_SIZE
     # The chunkserver has no checksum for a part of a block, with which a slice's last piece may end.
     if piece_end > file_slice.length:
         high = piece_end = file_slice.length
-    found = await reader.read(name, low - base, high - base, low % PIECE_SIZE, piece_end - high)
+    found = await reader.read(name, low - object_start, high - object_start, low % PIECE_SIZE, piece_end - high)
     if found is not None:
         data = found.data
-        offset = base + found.offset
+        offset = object_start + found.offset
         before, after = found.checksum_before, found.checksum_after
         if is_range_intact(file_slice.objects.checksums, file_slice.length, offset, data, before, after):
             return data[start - offset : end - offset], len(data)
@@ -114,7 +124,9 @@ async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start:
 async def _read_encrypted(
     reader: DirectReader, name: str, file_slice: Slice, start: int, end: int, message: MessageCipher
 ) -> _Result | None:
+    """Read a range of an encrypted slice directly. Return None if that fails or the data is not authentic."""
     first, last = enclosing_units(start, end, file_slice.length)
+    # `first` and `last` are offsets in the slice's plaintext. `low` and `high` are those in the stored object.
     low = encrypted_size(first % OBJECT_SIZE)
     high = low + encrypted_size(last - first)
     blocks_end = min(high + -high % BLOCK_SIZE, file_slice.object_size(start // OBJECT_SIZE))

@@ -138,6 +138,7 @@ class StagingFile:
         return self._load(offset, buffer, with_checksums=True)
 
     def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
+        """Fill a buffer with verified data from a file offset. With `with_checksums`, return its pieces' checksums."""
         complete: list[_Record] = []
         # A record can be verified only as a whole, so those of which only parts are needed take a second copy.
         partial: dict[int, memoryview] = {}
@@ -173,6 +174,7 @@ class StagingFile:
         start = end = 0
         for record in records:
             if vector and record.position == end + _HEADER_SIZE and len(vector) < _MAX_VECTOR_LENGTH:
+                # The header between two consecutive records is read into a scratch buffer.
                 vector.append(header)
             else:
                 self._read_exactly(vector, start, end)
@@ -262,6 +264,7 @@ class StagingFile:
         far above those of the kernel's FUSE requests.
         """
         facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
+        # The ID consists of bit 62 and 62 bits of the digest.
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
     def remove(self) -> None:

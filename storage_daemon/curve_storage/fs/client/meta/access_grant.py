@@ -54,6 +54,7 @@ class AccessGrant:
         self._cipher: FileCipher | None = None
         self._update_key(access)
         self._update_stores(access)
+        # Renew after a third of the token's lifetime, which is given in milliseconds.
         self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
         self._refresh = refresh
         self._channels: ChannelPool | None = None
@@ -106,6 +107,7 @@ class AccessGrant:
             self._stores.update(table)
 
     def _connect_store(self, cluster: Cluster, location: str) -> ObjectStore:
+        """Return a client for the store at a location. The empty location stands for the file system's first store."""
         if location.startswith("s3://") and location not in self._options:
             raise Unavailable(
                 "the S3 options of this store are not known",

@@ -1,6 +1,9 @@
 """The interface to a file system's metadata, and the client that sends every request to the metaservers.
 
 Commands are numbered so that retries are applied exactly once. See `fs.metadata.sessions`.
+
+A file system's metadata is divided into partitions, and the high bits of an inode number (`ino >> INO_BITS`) are the
+number of its partition. A *referral* is an entry of the root directory that leads to another partition.
 """
 
 from __future__ import annotations
@@ -251,11 +254,13 @@ class RemoteMetadataClient(MetadataClient):
             if reply.leased.lease:
                 await self.wait_for_lease(ino, reply.leased)
             else:
+                # Without a lease ID, the conflict is with quota that mounts have reserved in this quota directory.
                 await self._send_command(self._header(ino), RecallReservations(reply.leased.ino), 0)
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
         return check_errno(reply, expected)
 
     async def _send_command(self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int) -> ReplyT:
+        """Send a command under a new sequence number until it is answered, and return the reply."""
         sequence = self._sequences[header.partition]
         number = current_number = sequence.begin()
         attempts: RetryNumbering | None = None
@@ -275,16 +280,18 @@ class RemoteMetadataClient(MetadataClient):
                 settled=self.settled(),
             ).pack()
 
-        kept = bool(request_id)
+        keep_reply = bool(request_id)
         try:
             self._watch_if_cached(header)
             response = await self.calls.call(META_OP, header.group, pack, encode(command), length=ANY_LENGTH)
             self._watch_if_cached(header)
             reply = decode_reply(command, response.payload)
-            kept = kept and reply.leased is None
+            keep_reply = keep_reply and reply.leased is None
             return reply
         finally:
-            if kept:
+            # Ending the number lets the metaserver drop its cached reply. For a FUSE request, that must wait until the
+            # kernel has been answered, because the next data process would need the reply after a crash.
+            if keep_reply:
                 eager.add_done_callback(lambda _: sequence.end(number))
             else:
                 sequence.end(number)

@@ -1,4 +1,7 @@
-"""Answer queries from the read leases of a mount, and fill those leases with the replies of the metaservers."""
+"""Answer queries from the read leases of a mount, and fill those leases with the replies of the metaservers.
+
+A read lease covers *ranges* of adjacent inode numbers. While it is valid, no mount can change those inodes.
+"""
 
 from __future__ import annotations
 
@@ -90,12 +93,14 @@ class ReadCache:
         self.misses += 1
         if await self._prefetch(ino, query) and (cached := self._find_reply(ino, query)) is not None:
             return check_errno(cached, expected)
-        before = [(lease, lease.ranges, ino in lease.inodes.by_ino) for lease in self._leases]
+        # Only what was leased before the query was sent can be cached. Anything else may change before the reply
+        # arrives.
+        leased_before = [(lease, lease.ranges, ino in lease.inodes.by_ino) for lease in self._leases]
         reply = await self._remote.query_partition(ino, query, expected=expected)
-        for lease, ranges, was_cached in before:
+        for lease, ranges, was_cached in leased_before:
             if not lease.ended:
                 _add_reply(lease, ranges, was_cached, query, reply)
-        if before:
+        if leased_before:
             self._bound_memory()
         if isinstance(reply, InodeReply) and reply.inode is not None:
             self._request_leases(ino, reply.inode, reply)
@@ -193,6 +198,7 @@ class ReadCache:
         return sum([each.inodes.memory_estimate for each in self._leases])
 
     def _bound_memory(self) -> None:
+        """End the lease with the largest cache if all caches together exceed MAX_MEMORY."""
         if self._memory_estimate() > MAX_MEMORY:
             max(self._leases, key=lambda each: each.inodes.memory_estimate).end()
 

@@ -50,6 +50,7 @@ class CachedInodes:
         self._names: dict[int, dict[bytes, int]] = {}
         """For each directory, the inode number of each known name, or 0 if the name does not exist."""
         self._pages: dict[tuple[int, int, int], ListReply] = {}
+        """The pages of incomplete listings, by the directory, the position and the limit of their query."""
         self._complete_listings: dict[int, list[ListedEntry]] = {}
         """The entries of each directory that is cached completely, in the order of their positions."""
         self._slices: dict[int, SlicesReply] = {}
@@ -111,6 +112,7 @@ class CachedInodes:
 
         A page that holds the whole directory also answers requests for other pages, and lookups of missing names.
         """
+        # The names are protected if the directory is. The page also needs the inode of every entry to be protected.
         is_protected = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
         for entry in reply.entries:
             if has_names:

@@ -52,8 +52,10 @@ class ReadLease:
         self._remote = remote
         self._policy = policy
         self._wanted: set[int] = set()
+        """The ranges to ask for with the next renewal."""
         self._renewed = float("-inf")
         self._due = asyncio.Event()
+        """Set to make `run` renew or release the lease without waiting for the interval."""
 
     def is_valid(self, now: float) -> bool:
         """Return whether the metaserver certainly still honors the lease at the monotonic time `now`."""
@@ -73,7 +75,8 @@ class ReadLease:
 
     def end(self) -> None:
         """Stop using the lease and drop its cache. `run` then releases it."""
-        self.ended, self.ranges = True, frozenset()
+        self.ended = True
+        self.ranges = frozenset()
         self.inodes = CachedInodes(self.quota_dir)
         self._due.set()
 

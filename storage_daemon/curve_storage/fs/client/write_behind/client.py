@@ -108,7 +108,9 @@ class WriteBehindClient(MetadataClient):
         """The partition and lease numbers of the journals that `open_journals` has found."""
         self._recoveries: dict[int, asyncio.Task[None]] = {}
         self._recovered: set[int] = set()
+        """The partitions whose journals from earlier data processes have been sent."""
         self._lost: set[int] = set()
+        """The inodes whose journaled changes were rejected, until fsync or close has reported that."""
         self._inherited: list[Journal] = []
         self._inherited_replies: dict[int, bytes] = {}
         """The encoded replies in the journals of earlier data processes, by request ID."""
@@ -221,6 +223,7 @@ class WriteBehindClient(MetadataClient):
             await self._wait_for_recovery(ino)
         if type(query) is GetUsage or (type(query) is ListDirectory and self._must_flush_before_listing(ino)):
             await self.flush_journals(ino)
+        # Answer from the local copy of a leased inode, after fetching the directory entry that it may lack.
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
                 return check_errno(lease.query(query), expected)
@@ -235,6 +238,7 @@ class WriteBehindClient(MetadataClient):
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
+        # Ask the metaserver. If its reply lacks changes that cannot be merged in, send the journals and ask again.
         if any(ino in lease.leaving for lease in self._leases):
             await self.flush_journals(ino)
         while True:
@@ -295,14 +299,14 @@ class WriteBehindClient(MetadataClient):
         """
         leased_inode = lease.inodes.by_ino[directory]
         leased_inode.missed += 1
-        if decode_inode(leased_inode.inode).entries <= min(
-            leased_inode.missed * _NAMES_PER_LOOKUP, _MAX_PREFETCHED_NAMES
-        ):
+        affordable_names = min(leased_inode.missed * _NAMES_PER_LOOKUP, _MAX_PREFETCHED_NAMES)
+        if decode_inode(leased_inode.inode).entries <= affordable_names:
             leased_inode.missed = 0
             after = b""
             more = True
             while more:
                 reply = await self.remote.query(directory, GetEntries(directory, after))
+                # The loop leaves the last name in `after`, where the next page starts.
                 for after, entry in reply.entries:
                     leased_inode.cache_entry(after, entry)
                 lease.fetched_names += len(reply.entries)
@@ -324,6 +328,7 @@ class WriteBehindClient(MetadataClient):
         kind = type(command)
         self.read_cache.on_command(ino)
         if kind in _JOURNALED:
+            # The kernel has resent a request that an earlier data process had already journaled.
             if self._inherited_replies and request_id in self._inherited_replies:
                 return decode_reply(command, self._inherited_replies[request_id])
             if (reply := await self._execute_under_lease(ino, command, request_id)) is not None:
@@ -356,6 +361,7 @@ class WriteBehindClient(MetadataClient):
             now = self.clock.monotonic()
             self._policy.on_change(now)
             self._removals.on_change(now, is_removal=type(command) is Remove)
+        # Each round runs the command, or obtains one thing that it lacks: room in the journal, a name or an inode.
         while True:
             missing = ino
             if (lease := await self._valid_lease_of(ino)) is not None:
@@ -435,6 +441,7 @@ class WriteBehindClient(MetadataClient):
             on_refusal = self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective
             on_refusal(directory, sent_at)
             return False
+        # Lease IDs only grow, so a higher one is a new lease. Otherwise the inode joins a lease that may have ended.
         if reply.grant.lease > context.newest_lease_id:
             context.newest_lease_id = reply.grant.lease
             self._start_lease(self._create_lease(context, context.newest_lease_id))
@@ -452,6 +459,7 @@ class WriteBehindClient(MetadataClient):
         return True
 
     def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:
+        """Return the lease with this ID in the partition of `ino`, or None. Its journal is named after both numbers."""
         name = f"{ino >> INO_BITS}.{number}"
         return next((lease for lease in self._leases if lease.journal.path.name == name), None)
 
@@ -472,6 +480,7 @@ class WriteBehindClient(MetadataClient):
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
         while (lease := await self._valid_lease_of(ino)) is not None:
             if lease.inodes.by_ino[ino].directory == ino:
+                # The inode is a directory. Leasing it again at once would not help.
                 self._policy.on_ineffective(ino, self.clock.monotonic())
             if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:
                 await lease.wait_for_reply()

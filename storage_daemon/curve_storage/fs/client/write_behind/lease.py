@@ -177,15 +177,20 @@ class HeldLease:
         self._state = PartitionState()
         self._uploader = uploader
         self._unsent: list[_UnsentEntry] = []
-        self._applied = self._unsent_size = 0
+        self._applied = 0
+        """The number of journal entries that the metaserver has applied."""
+        self._unsent_size = 0
         self._spent_bytes = self._spent_files = 0
         self._grant = LeaseGrant(lease_id)
-        self._renewed, self._used = float("-inf"), self._now()
+        self._renewed = float("-inf")
+        self._used = self._now()
         self._pending_requests = 0
         """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
         self._abandoned = False
+        """Whether a journaled request was cancelled before its reply, so that the next process needs the journal."""
         self._requests_done: asyncio.Event | None = None
         self._due = asyncio.Event()
+        """Set to make `run` send a batch without waiting for SEND_INTERVAL."""
         self._waiting: list[asyncio.Future[None]] = []
 
     def on_granted(self, grant: LeaseGrant, requested_at: float) -> None:
@@ -243,6 +248,7 @@ class HeldLease:
         ino_pool = self._context.ino_pool
         leased_inode = self.inodes.by_ino[ino]
         if isinstance(command, CreateInode):
+            # An unnamed file goes to the metaserver, and so does any file while no inode number is left.
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
@@ -250,6 +256,7 @@ class HeldLease:
             not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
         ):
             return None
+        # The changes stay in `partition` until the journal has the entry, so returning early discards them.
         partition = self._partition()
         reply = cast(ReplyT, journaled.apply(partition, command))
         inodes = partition.inodes
@@ -364,11 +371,15 @@ class HeldLease:
         self._waiting = []
         for future in waiting:
             if not future.done():
-                future.set_exception(failure) if failure is not None else future.set_result(None)
+                if failure is None:
+                    future.set_result(None)
+                else:
+                    future.set_exception(failure)
         if failure is not None:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _send(self) -> None:
+        """Send one batch of entries, which also renews the lease or, if it is the last one, releases it."""
         if busy := [each.upload for each in self._unsent if each.upload and not each.upload.done()]:
             await asyncio.wait(busy, timeout=None if self.ending else _UPLOAD_WAIT_SECONDS)
         changes = self._batch()
@@ -403,11 +414,11 @@ class HeldLease:
                 if not each.upload.done():
                     break
                 command = each.upload.result()
-            if (
-                isinstance(command, Write)
-                and (data_bytes := data_bytes + small_files.upload_size(command)) > MAX_JOURNALED_DATA
-            ):
-                break
+            if isinstance(command, Write):
+                # Data that could not be uploaded is sent within the request.
+                data_bytes += small_files.upload_size(command)
+                if data_bytes > MAX_JOURNALED_DATA:
+                    break
             changes.append(command)
         return changes
 
@@ -441,6 +452,7 @@ class HeldLease:
         self.inodes.by_ino.clear()
 
     async def _watch(self) -> None:
+        """Long-poll the metaserver for a recall, and end the lease when one arrives."""
         while not self.ending:
             reply: WatchReply | None = None
             with suppress(CurveError):
@@ -464,6 +476,7 @@ class HeldLease:
     async def recover(self) -> list[JournalEntry]:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
         entries = self.journal.read()
+        # An empty batch asks how many entries the metaserver has applied.
         reply = await self._context.send(ReplayJournal(self.id, 0, []))
         self.ending = True
         self._applied = reply.applied if reply.journal_open else len(entries)

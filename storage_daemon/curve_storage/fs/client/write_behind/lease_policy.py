@@ -34,7 +34,10 @@ class LeasePolicy:
     def should_acquire(self, directory: int, now: float) -> bool:
         """Return whether the mount should request a lease for this directory now."""
         busy = len(self._changes) == MIN_CHANGES_PER_SECOND and now - self._changes[0] <= 1.0
-        return busy and now >= self._paused_until and now >= self._backoffs.get(directory, (now, 0.0))[0]
+        if not busy or now < self._paused_until:
+            return False
+        until, _ = self._backoffs.get(directory, (now, 0.0))
+        return now >= until
 
     def on_contention(self, directory: int, now: float) -> None:
         """Stop leasing a directory for a while, with exponential backoff, because another mount needs it.
@@ -42,9 +45,9 @@ class LeasePolicy:
         A `directory` of 0 means that the other mount needs the quota that was set aside for the lease.
         """
         self.pause(directory, now)
-        until, before = self._backoffs.get(directory, (now, 0.0))
-        is_repeated = before > 0 and now - until < _MAX_BACKOFF
-        backoff = min(BACKOFF_FACTOR * before, _MAX_BACKOFF) if is_repeated else INITIAL_BACKOFF
+        until, last_backoff = self._backoffs.get(directory, (now, 0.0))
+        is_repeated = last_backoff > 0 and now - until < _MAX_BACKOFF
+        backoff = min(BACKOFF_FACTOR * last_backoff, _MAX_BACKOFF) if is_repeated else INITIAL_BACKOFF
         self._set_backoff(directory, now + backoff, backoff)
 
     def pause(self, directory: int, now: float) -> None:
@@ -56,8 +59,8 @@ class LeasePolicy:
 
     def on_ineffective(self, directory: int, now: float) -> None:
         """Briefly stop leasing a directory, because an operation on it had to go to the metaserver anyway."""
-        until, before = self._backoffs.get(directory, (now, 0.0))
-        self._set_backoff(directory, max(until, now + _SHORT_BACKOFF), before)
+        until, last_backoff = self._backoffs.get(directory, (now, 0.0))
+        self._set_backoff(directory, max(until, now + _SHORT_BACKOFF), last_backoff)
 
     def _set_backoff(self, directory: int, until: float, backoff: float) -> None:
         self._backoffs[directory] = until, backoff

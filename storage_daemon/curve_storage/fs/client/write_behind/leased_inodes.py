@@ -76,6 +76,7 @@ class LeasedInodes:
         self._prefix = prefix
 
     def add(self, inode: Inode, xattrs: Mapping[bytes, bytes], directory: int) -> None:
+        """Add an inode that has just been leased. Its existing directory entries and slices are not known yet."""
         leased_inode = LeasedInode(
             encode(inode),
             inode.ino if inode.is_directory else directory,
@@ -122,9 +123,11 @@ class LeasedInodes:
                 by_ino[ino] = LeasedInode(encode(inode), ino if inode.is_directory else directory, complete=True)
         for key, value in changes.items():
             kind = key[_KIND_OFFSET:_INO_OFFSET]
-            if (kind != keys.ENTRY and kind not in _SCANNABLE_KINDS) or not (
-                leased_inode := by_ino.get(int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET]))
-            ):
+            # The copy keeps only directory entries, slices and extended attributes.
+            if kind != keys.ENTRY and kind not in _SCANNABLE_KINDS:
+                continue
+            leased_inode = by_ino.get(int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET]))
+            if leased_inode is None:
                 continue
             if kind == keys.ENTRY:
                 leased_inode.entries[key[_NAME_OFFSET:]] = value

@@ -26,6 +26,7 @@ class RemovalPredictor:
         self._started_at = self._continued_at = float("-inf")
         self._was_recalled = False
         self._after_last_rmdir: EntryRange | None = None
+        """The entries that follow the last removed subdirectory in its parent, where `rm -r` will continue."""
         self._listed_at: OrderedDict[int, float] = OrderedDict()
 
     def on_listing(self, directory: int, now: float) -> None:

@@ -43,6 +43,7 @@ def _parse_entries(acl: bytes) -> list[_Entry]:
 
 def _shifts(entries: list[_Entry]) -> dict[int, int]:
     """Map the tags of the entries that mirror the owner, group and other mode bits to their bit offsets."""
+    # If the ACL has a mask entry, the mode's group bits show the mask instead of the owning group.
     masked = any(entry.tag == _MASK for entry in entries)
     return {_OWNER: 6, _MASK if masked else _GROUP: 3, _OTHER: 0}
 
@@ -51,7 +52,7 @@ def mode_of(acl: bytes) -> int:
     """Return the nine permission bits that correspond to an ACL. Raises EINVAL if the ACL is malformed."""
     entries = _parse_entries(acl)
     shifts = _shifts(entries)
-    return sum((permissions & 7) << shifts[tag] for tag, permissions, _ in entries if tag in shifts) & 0o777
+    return sum((entry.permissions & 7) << shifts[entry.tag] for entry in entries if entry.tag in shifts) & 0o777
 
 
 def with_mode(acl: bytes, mode: int) -> bytes:

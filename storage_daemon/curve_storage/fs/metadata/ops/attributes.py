@@ -78,7 +78,9 @@ def _apply_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool
     permissions = acl.mode_of(value)
     if name == acl.DEFAULT:
         return value if inode.is_directory else fail(errno.EACCES)
-    inode.mode = inode.mode & ~0o777 & ~(stat.S_ISGID if drop_setgid else 0) | permissions
+    inode.mode = (inode.mode & ~0o777) | permissions
+    if drop_setgid:
+        inode.mode &= ~stat.S_ISGID
     return value if acl.is_extended(value) else None
 
 
@@ -94,6 +96,7 @@ def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> No
     if default is None:
         inode.mode &= ~(umask & 0o777)
         return
+    # A default ACL takes the place of the umask.
     inode.mode &= ~0o777 | acl.mode_of(default)
     if acl.is_extended(default):
         store_xattr(partition, inode, acl.ACCESS, acl.with_mode(default, inode.mode))
@@ -110,7 +113,11 @@ def store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | 
     """Set or remove an extended attribute without charging the quotas. Fails with ENOSPC if there are too many."""
     key = keys.key(keys.XATTR, inode.ino) + name
     old = get_xattr(partition, inode, name)
-    inode.xattr_list_size += (len(name) + 1) * ((value is not None) - (old is not None))
+    # listxattr(2) ends each name with a zero byte.
+    if old is None and value is not None:
+        inode.xattr_list_size += len(name) + 1
+    elif old is not None and value is None:
+        inode.xattr_list_size -= len(name) + 1
     inode.xattr_bytes += xattr_size(name, value) - xattr_size(name, old)
     if inode.xattr_list_size > MAX_XATTR_SIZE or inode.xattr_bytes > MAX_XATTR_BYTES:
         fail(errno.ENOSPC)

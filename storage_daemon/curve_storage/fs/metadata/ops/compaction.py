@@ -46,6 +46,7 @@ def compact(partition: Partition, request: Compact) -> Reply:
         # A newer write may have removed the slice already, because it covers it completely.
         if (found := partition.get(key)) is not None:
             slices.remove_slice(partition, inode, key, slices.decode_slice(found))
+    # The new slices take the highest of the freed sequence numbers, in the same order.
     for seq, file_slice in zip(reversed(request.removed), reversed(request.added), strict=False):
         slices.store_slice(partition, inode, seq, file_slice)
     inode.layout += 1
@@ -57,6 +58,7 @@ def compact(partition: Partition, request: Compact) -> Reply:
 
 
 def _is_valid(partition: Partition, request: Compact, inode: Inode) -> bool:
+    """Return whether the new slices are valid, lie in the chunk, and can each take the number of a removed one."""
     return (
         request.removed == sorted(set(request.removed))
         and request.removed[-1] <= inode.last_slice_seq
@@ -78,7 +80,9 @@ def list_changed(partition: Partition, query: ListChangedChunks) -> ChangedChunk
     """Return one page of the chunks that may need compaction. Their files may have been deleted since."""
     prefix = keys.CHANGED_CHUNK if query.quota_dir is None else keys.key(keys.CHANGED_CHUNK, query.quota_dir)
     found = partition.scan(max(prefix, query.after + b"\0"), keys.prefix_end(prefix), _CHUNKS_PER_PAGE)
-    reply = ChangedChunksReply(next_after=found[-1][0] if len(found) == _CHUNKS_PER_PAGE else b"")
+    reply = ChangedChunksReply()
+    if len(found) == _CHUNKS_PER_PAGE:
+        reply.next_after, _ = found[-1]
     for key, value in found:
         quota_dir, ino, chunk = keys.unpack(key, 3)
         version, changed_at = slices.decode_chunk_change(value)
@@ -90,6 +94,8 @@ def forget_changed(partition: Partition, request: ForgetChangedChunks) -> Reply:
     """Remove chunks from the list of changed chunks, except those that have changed again."""
     for each in request.chunks:
         key = keys.key(keys.CHANGED_CHUNK, each.quota_dir, each.ino, each.chunk)
-        if (found := partition.get(key)) is not None and slices.decode_chunk_change(found)[0] == each.version:
-            partition.delete(key)
+        if (found := partition.get(key)) is not None:
+            version, _ = slices.decode_chunk_change(found)
+            if version == each.version:
+                partition.delete(key)
     return Reply()

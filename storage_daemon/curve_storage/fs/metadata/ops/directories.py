@@ -34,7 +34,10 @@ decode_entry: Final = msgspec.msgpack.Decoder(DirEntry).decode
 
 
 def create_root(partition: Partition, time: int) -> None:
-    root = Inode(ROOT_INO, stat.S_IFDIR | 0o1777, 0, 0, 2, time, time, time, DIRECTORY_SIZE, parent=ROOT_INO)
+    root = Inode(
+        ROOT_INO, stat.S_IFDIR | 0o1777, uid=0, gid=0, links=2, atime=time, mtime=time, ctime=time,
+        size=DIRECTORY_SIZE, parent=ROOT_INO,
+    )  # fmt: skip
     partition.mark_changed(root)
     # The roots of the other partitions are invisible.
     partition.charge_quota(root, 0, 0 if partition.number else 1)
@@ -81,6 +84,7 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     inode.quota_dir = parent.quota_dir
     inode.lease = partition.lease
     if inode.is_directory:
+        # This is the directory's own ".". The link for its name is added below.
         inode.links = 1
         inode.size = DIRECTORY_SIZE
     elif kind == stat.S_IFLNK:
@@ -88,6 +92,7 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     attributes.inherit(partition, parent, inode, request.umask)
     partition.mark_changed(inode)
     if request.name is None:
+        # A temporary file is treated like a file that was unlinked while it is open.
         slices.charge_unlinked(partition, inode)
         gc.retain(partition, inode)
     else:
@@ -139,6 +144,7 @@ def remove(partition: Partition, request: Remove) -> UnlinkReply:
 
 
 def rename(partition: Partition, request: Rename) -> UnlinkReply:
+    """Move an entry, replace another one with it, or exchange the two, as renameat2(2) does."""
     check_same_partition(request.parent, request.new_parent)
     source = get_directory(partition, request.parent)
     target = get_directory(partition, request.new_parent)
@@ -165,19 +171,19 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         # Within one directory the entry keeps its position, so that a concurrent listing returns it exactly once.
         _add_entry(partition, target, request.new_name, inode, time, entry.position if source is target else 0)
         return UnlinkReply()
-    other = _get_local_inode(partition, existing)
-    _check_not_quota_dir(other)
+    existing_inode = _get_local_inode(partition, existing)
+    _check_not_quota_dir(existing_inode)
     if request.exchange:
-        _check_no_cycle(partition, other, source)
+        _check_no_cycle(partition, existing_inode, source)
     else:
-        _check_removal(other, inode.is_directory)
-        _keep_in_trash(partition, target, request.new_name, other, time)
+        _check_removal(existing_inode, inode.is_directory)
+        _keep_in_trash(partition, target, request.new_name, existing_inode, time)
     _remove_entry(partition, target, request.new_name, existing, time)
     _add_entry(partition, target, request.new_name, inode, time, existing.position)
     if request.exchange:
-        _add_entry(partition, source, request.name, other, time, entry.position)
+        _add_entry(partition, source, request.name, existing_inode, time, entry.position)
         return UnlinkReply()
-    return _unlink(partition, other)
+    return _unlink(partition, existing_inode)
 
 
 def detach_from_root(partition: Partition, name: bytes, time: int) -> None:
@@ -229,6 +235,7 @@ def _check_not_quota_dir(inode: Inode) -> None:
 
 
 def _check_removal(inode: Inode, as_directory: bool) -> None:
+    """Fail unless rmdir(2) or, if `as_directory` is false, unlink(2) may remove this inode."""
     if inode.is_directory != as_directory:
         fail(errno.ENOTDIR if as_directory else errno.EISDIR)
     if inode.entries:
@@ -273,6 +280,7 @@ def delete_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEnt
 
 def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
     """Add a directory entry for `inode`. `position` is its place in listings; 0 assigns the next unused one."""
+    # A partition other than 0 may use only the names in the root that were assigned to it (see `referrals`).
     if parent.ino == ROOT_INO and partition.number and partition.get(keys.ACCEPTED_NAME + name) is None:
         fail(errno.EREMOTE)
     store_entry(partition, parent, name, inode.ino, position)

@@ -13,6 +13,8 @@ writes does not wait for its report, except for the files that it is known to ha
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
 immediately unless it is held for a dump.
+
+Two queues hold the pending work, each sorted by time: the UNLINKED keys for inodes, and the GARBAGE keys for slices.
 """
 
 from __future__ import annotations
@@ -38,12 +40,14 @@ _MAX_INDEXED_PER_STEP: Final = 512
 _MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
+"""Removing this many bytes of extended attributes counts as much work as removing one slice."""
 _FEW_SLICES: Final = 2
 """A file that has never had more slices than this is removed without truncating it first."""
 _POSTPONED: Final = 1 << 62
 """Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
 a key ends with the time of the first failure."""
 _KEY_SIZE: Final = len(keys.key(keys.GARBAGE, 0, 0, 0, 0, 0))
+"""The length of a GARBAGE key, without the time that a postponed one has at its end."""
 MAX_BACKLOG_SLICES: Final = 10_000
 _OPEN_MARGIN_MS: Final = 2000
 """Early collection waits this much longer, for an open(2) that was in progress when its file was unlinked."""
@@ -69,6 +73,7 @@ def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) ->
 
 
 def _enqueue(partition: Partition, inode: Inode, openers: set[int]) -> None:
+    """Add an unlinked inode to the queue and, unless it is small, to the index that records who has it open."""
     index_key = _index_key(inode) if inode.stored_bytes > INLINE_LIMIT else b""
     partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), index_key)
     if index_key:
@@ -121,13 +126,17 @@ def cancel_removal(partition: Partition, inode: Inode) -> None:
 def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetGcWork) -> list[Pair]:
     """Return the UNLINKED keys and values of up to `limit` inodes that may be removed."""
     now = partition.state.clock
-    before = now - partition.state.retention_ms
     reports = {session: each.reported_until for session, each in sessions.list_open(partition).items()}
+    # Every mount has reported which of the files that were unlinked before this time it still has open.
     reported = min([now, *reports.values()])
+    # An inode is due if it was last known to be open before the time `cutoff`.
+    cutoff = now - partition.state.retention_ms
     # A short retention period can end during a failover, before a mount has been able to report its open files.
-    before = min(before, max(reported, now - int(SESSION_TTL * 1000)))
-    before = max(0, before, reported - _OPEN_MARGIN_MS if request.early else 0)
-    due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, before), limit)
+    cutoff = min(cutoff, max(reported, now - int(SESSION_TTL * 1000)))
+    if request.early:
+        cutoff = max(cutoff, reported - _OPEN_MARGIN_MS)
+    cutoff = max(0, cutoff)
+    due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, cutoff), limit)
     if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
         return due
     # Writers are waiting for space, but a mount has stopped reporting. Also take the files of their directories that no
@@ -138,7 +147,7 @@ def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetG
         pair
         for quota_dir in sorted(set(request.waiting))
         if space.waits_for_deleted_files(partition, quota_dir)
-        for pair in _closed_files(partition, quota_dir, before, max(0, reported - _OPEN_MARGIN_MS), silent)
+        for pair in _closed_files(partition, quota_dir, cutoff, max(0, reported - _OPEN_MARGIN_MS), silent)
     )
     return list(islice(chain(needed, due), limit))
 
@@ -165,8 +174,14 @@ def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSli
     Slices whose deletion has failed before are returned only when no others are due.
     """
     expired = max(0, partition.state.clock - partition.state.retention_ms)
-    before = _POSTPONED if early else max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
-    retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS) if early else expired
+    if early:
+        # This includes all garbage that has not been postponed.
+        before = _POSTPONED
+        retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS)
+    else:
+        # Garbage that is held for a dump stays, but that of deleted quota directories is always included.
+        before = max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
+        retry_before = expired
     due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY)
     if not due:
         # The keys of postponed slices have `_POSTPONED` added to their time, so they sort after all others.
@@ -199,7 +214,7 @@ def _postpone(partition: Partition, key: bytes) -> None:
     Another worker may have deleted or rescheduled it already.
     """
     for found, value in partition.scan(key, key + b"\0", 1):
-        identity = keys.unpack(found, 5)[1:]
+        _time, *identity = keys.unpack(found, 5)
         first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
         partition.delete(found)
         partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, *identity) + first_failure, value)
@@ -235,6 +250,7 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
         else:
             work += _weight(inode)
             if not _destroy(partition, inode):
+                # The inode stays in the queue for the next step, and can no longer be opened or linked.
                 inode.last_open_time = _REMOVING
                 break
         partition.delete(key)
@@ -288,11 +304,13 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
     """Remove a bounded number of entries and inodes from the directories that are queued for removal."""
     remaining = _MAX_INODES_PER_STEP
     work = 0
-    for mark, reached in deleted_dirs:
-        (ino,) = keys.unpack(mark, 1)
-        start = keys.key(keys.POSITION, ino, int.from_bytes(reached) + 1)
+    for queue_key, emptied_up_to in deleted_dirs:
+        (ino,) = keys.unpack(queue_key, 1)
+        start = keys.key(keys.POSITION, ino, int.from_bytes(emptied_up_to) + 1)
         for key, value in partition.scan(start, keys.key(keys.POSITION, ino + 1), remaining):
+            # A value of the listing index is the entry's inode number, followed by its name.
             inode = partition.inode(int.from_bytes(value[:8]))
+            name = value[8:]
             if inode.is_directory:
                 mark_deleted(partition, inode.ino)
             elif inode.links > 1:
@@ -301,17 +319,18 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
             elif work >= slices.MAX_SLICES_PER_STEP or not _destroy(partition, inode):
                 return
             partition.delete(key)
-            partition.delete(keys.key(keys.ENTRY, ino) + value[8:])
-            partition.count_name(inode.quota_dir, value[8:], -1)
+            partition.delete(keys.key(keys.ENTRY, ino) + name)
+            partition.count_name(inode.quota_dir, name, -1)
             mark_deleted(partition, ino, keys.position_of(key))
             remaining -= 1
             work += _weight(inode)
         if not remaining:
             return
+        # The scan ended before its limit, so the directory is empty now.
         directory = partition.inode(ino)
         work += _weight(directory)
         _destroy(partition, directory)
-        partition.delete(mark)
+        partition.delete(queue_key)
         remaining -= 1
         if not remaining or work >= slices.MAX_SLICES_PER_STEP:
             return

@@ -98,9 +98,11 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
     if quota_dir is not None and (not quota_dir.is_attached or partition.has_too_much_deleted(quota_dir)):
         return AcquireReply()
     state = partition.state
+    # A snapshot that is being taken needs a moment at which no mount has unsent changes.
     for capture in state.captures.values():
         if capture.covers(inode.quota_dir) and state.clock < capture.no_leases_until:
             return AcquireReply()
+    # Use the lease that the mount already has in this quota directory, or else create one.
     inode.lease = 0
     for lease_id, lease in state.leases.items():
         if lease.session == session_id and lease.quota_dir == inode.quota_dir and not lease.reinstated:
@@ -109,7 +111,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         _require_no_late_journal(partition, session, session_id)
         if len(state.leases) >= MAX_LEASES:
             return AcquireReply()
-        inode.lease = state.last_lease_id = state.last_lease_id + 1
+        state.last_lease_id += 1
+        inode.lease = state.last_lease_id
         state.leases[inode.lease] = InodeLease(session_id, inode.quota_dir)
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
@@ -138,6 +141,7 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
     The mount does not need these inodes yet, so those that others use are skipped, as are those with extended
     attributes. Skipped entries count towards the limit.
     """
+    # An expired lease counts too while its journal is outstanding, because taking its inodes would lose that journal.
     in_use = set(partition.state.leases)
     for session_id in sessions.list_open(partition):
         in_use.update(sessions.load(partition, session_id).journals)
@@ -202,8 +206,9 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     """
     state = partition.state
     lease = state.leases[lease_id]
-    size = 4 * _SHARE_BYTES
-    files = 4 * _SHARE_FILES
+    # A quarter of these amounts is granted below, so starting from them caps the share.
+    free_bytes = 4 * _SHARE_BYTES
+    free_files = 4 * _SHARE_FILES
     lease.last_seen = state.clock
     quota_dir = partition.get_quota_dir(lease.quota_dir)
     # The limits of both the file system, which has the number 0, and the quota directory apply.
@@ -215,11 +220,13 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
         if usage.max_bytes:
             promised = sum(each.bytes - each.used_bytes for each in others)
             promised += sum(each.bytes for each in partition.reservations_in(within))
-            size = min(size, usage.max_bytes - usage.bytes - promised)
+            free_bytes = min(free_bytes, usage.max_bytes - usage.bytes - promised)
         if usage.max_files:
-            files = min(files, usage.max_files - usage.files - sum(each.files - each.used_files for each in others))
-    lease.bytes = max(lease.bytes, lease.used_bytes + size // 4)
-    lease.files = max(lease.files, lease.used_files + files // 4)
+            free_files = min(
+                free_files, usage.max_files - usage.files - sum(each.files - each.used_files for each in others)
+            )
+    lease.bytes = max(lease.bytes, lease.used_bytes + free_bytes // 4)
+    lease.files = max(lease.files, lease.used_files + free_files // 4)
     grant = LeaseGrant(lease_id, lease.bytes, lease.files)
     if need_inos and state.ino_counter + INO_RANGE_SIZE < 1 << INO_BITS:
         grant.first_ino = (partition.number << INO_BITS) | (state.ino_counter + 1)
@@ -236,17 +243,21 @@ def replay_journal(
     """
     applied = session.journals.get(request.lease)
     if applied is None:
+        # The lease has been released, so no more entries are expected.
         return ReplayReply()
     changes = request.changes[applied - request.first :]
     try:
-        if request.first > applied or (changes and request.lease <= session.last_late_lease):
+        has_gap = request.first > applied
+        is_too_old = request.lease <= session.last_late_lease
+        if has_gap or (changes and is_too_old):
             fail(errno.ESTALE)
         size, files = _apply(stored, partition, request.lease, changes)
     except OSError:
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
         _end(partition, request.lease)
         return ReplayReply(errno.ESTALE)
-    applied = session.journals[request.lease] = applied + len(changes)
+    applied += len(changes)
+    session.journals[request.lease] = applied
     if request.last:
         del session.journals[request.lease]
         _end(partition, request.lease)
@@ -285,15 +296,16 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     size = 0
     files = 0
     charged = None
-    newest = partition.number << INO_BITS | partition.state.ino_counter
+    highest_granted_ino = partition.number << INO_BITS | partition.state.ino_counter
     # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
         step.space_changes = space_changes
         step.stale_names = partition.stale_names
+        # The mount has chosen the inode number, so check that the partition has handed it out and that it is unused.
         if isinstance(command, CreateInode) and (
-            not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
+            not partition.number << INO_BITS < command.ino <= highest_granted_ino or step.peek(command.ino) is not None
         ):
             fail(errno.EINVAL)
         if journaled.apply(step, command).errno:

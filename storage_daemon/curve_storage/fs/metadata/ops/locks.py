@@ -69,12 +69,12 @@ def _load(partition: Partition, ino: int) -> LockTable:
 
 def _store(partition: Partition, ino: int, locks: LockTable) -> None:
     """Store a file's locks, and charge those beyond FREE_LOCKS to its quota directory. May raise ENOLCK."""
-    more = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, ino).held))
-    inode = partition.peek(ino) if more else None
+    added_extra = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, ino).held))
+    inode = partition.peek(ino) if added_extra else None
     quota_dir = partition.get_quota_dir(inode.quota_dir) if inode is not None else None
     if quota_dir is not None:
-        quota_dir.extra_locks += more
-        if more > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
+        quota_dir.extra_locks += added_extra
+        if added_extra > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
             fail(errno.ENOLCK)
         partition.store_quota_dir(quota_dir)
     if locks.held or locks.revoked_sessions or locks.delegate:
@@ -111,6 +111,7 @@ def _check_not_delegated(locks: LockTable, session: int, *, releases: bool) -> N
 
 
 def _revoke(partition: Partition, locks: LockTable, revoked: set[int]) -> None:
+    """Remove these sessions' locks from a table, and record the revocation for those that have not ended."""
     locks.held = [lock for lock in locks.held if lock.session not in revoked]
     locks.revoked_sessions = [
         each for each in sorted({*locks.revoked_sessions, *revoked}) if not sessions.load(partition, each).ended
@@ -151,6 +152,7 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
         check_not_revoked(partition, inode.ino, session)
         if find_conflict(partition, inode.ino, lock) is not None:
             fail(errno.EAGAIN)
+        # Any lock that still conflicts belongs to an expired session.
         _revoke(partition, locks, {other.session for other in locks.held if _conflicts(other, lock)})
     locks.held = remove_range(locks.held, lock) if request.release else add_lock(locks.held, lock)
     if len(locks.held) > MAX_LOCKS_PER_FILE:
@@ -166,6 +168,7 @@ def close_locks(partition: Partition, request: CloseLocks, session: int) -> Repl
     locks.held = [
         lock for lock in locks.held if lock.session != session or not (request.last or lock.owner in request.owners)
     ]
+    # The mount has closed the file, so none of its applications still believes that it holds a revoked lock.
     if request.last:
         locks.revoked_sessions = [each for each in locks.revoked_sessions if each != session]
     _store(partition, request.ino, locks)
@@ -213,25 +216,25 @@ def recall(partition: Partition, ino: int, session: int) -> RecallReply:
 
 def remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:
     """Return the locks with the range of `removed` cut out of those that have the same owner."""
-    left = []
+    kept = []
     for lock in held:
         if not _has_same_owner(lock, removed) or lock.last < removed.start or removed.last < lock.start:
-            left.append(lock)
+            kept.append(lock)
             continue
         if lock.start < removed.start:
-            left.append(replace(lock, last=removed.start - 1))
+            kept.append(replace(lock, last=removed.start - 1))
         if removed.last < lock.last:
-            left.append(replace(lock, start=removed.last + 1))
-    return left
+            kept.append(replace(lock, start=removed.last + 1))
+    return kept
 
 
 def add_lock(held: list[FileLock], new: FileLock) -> list[FileLock]:
     """Return the locks with `new` added. It replaces its owner's overlapping locks and merges with adjacent ones."""
-    left = []
+    kept = []
     for lock in remove_range(held, new):
         touches = lock.last + 1 == new.start or new.last + 1 == lock.start
         if touches and _has_same_owner(lock, new) and lock.exclusive == new.exclusive:
             new = replace(new, start=min(lock.start, new.start), last=max(lock.last, new.last))
         else:
-            left.append(lock)
-    return [*left, new]
+            kept.append(lock)
+    return [*kept, new]

@@ -1,4 +1,8 @@
-"""What a partition knows about the other partitions of its file system, from the maintenance worker's reports."""
+"""What a partition knows about the other partitions of its file system, from the maintenance worker's reports.
+
+All partitions share one quota and one object store, but a command runs in only one of them. The quota usage in a
+partition's state is therefore its own usage plus the last reported totals of the others.
+"""
 
 from __future__ import annotations
 

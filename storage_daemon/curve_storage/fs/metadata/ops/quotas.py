@@ -62,6 +62,7 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
 def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
     """Detach a quota directory from the root and free its usage. Move it to the trash or queue it for removal."""
     quota_dir = partition.get_quota_dir(request.ino)
+    # A delayed duplicate must not delete a directory that has been restored from the trash since.
     if quota_dir is None or quota_dir.in_trash or quota_dir.restores != request.restores:
         return Reply()
     partition.require_no_leases(quota_dir.ino)
@@ -120,6 +121,7 @@ def set_quota(partition: Partition, request: SetQuota) -> UsageReply:
 
 
 def _is_lower(new: int | None, old: int) -> bool:
+    """Return whether a limit is being lowered. None leaves it unchanged, and 0 means unlimited."""
     return new is not None and 0 < new < (old or MAX_INT64)
 
 
@@ -136,6 +138,7 @@ def effective_usage(partition: Partition, ino: int) -> QuotaUsage:
 
 
 def _effective_limit(used: int, limit: int, total_used: int, total_limit: int) -> int:
+    """Return a directory's limit, lowered to what it can reach before the file system's quota is exhausted."""
     if not total_limit:
         return limit
     # Report at least 1, because 0 would mean unlimited.

@@ -125,6 +125,7 @@ def release(partition: Partition, session_id: int, lease_id: int | None = None) 
             del table.leases[each]
             partition.ended_leases.add(lease.quota_dir)
     leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
+    # Once no lease blocks a contended range, the waiting commands need only a moment to retry.
     if not any((each.quota_dir, each.range) in leased for each in table.contended):
         for contention in table.contended:
             contention.until = min(contention.until, partition.state.clock + _CONTENDED_AFTER_RELEASE_MS)
@@ -159,6 +160,7 @@ def check_changes(stored: KeyReader, partition: Partition, write_leases: Contain
         if read_range_of(ino) not in all_ranges:
             continue
         before = _stored_inode(stored, partition, ino)
+        # No reader can have cached an inode that is new, unlinked or under a write lease.
         if before is None or not before.links or before.lease in write_leases:
             continue
         for lease_id, lease in table.leases.items():
@@ -184,6 +186,7 @@ def record_contention(stored: KeyReader, partition: Partition, blocked: Partitio
 def _changed_inos(stored: KeyReader, partition: Partition) -> set[int]:
     """Return the inodes, except the root, of which a command has changed anything that a mount may have cached."""
     changed = set(partition.inodes)
+    # After the prefix, a key has one byte for its kind and eight for the inode number.
     start = len(partition.prefix)
     for key, value in partition.keys.items():
         kind = key[start : start + 1]

@@ -31,6 +31,7 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
     """
     reservations = partition.state.reservations
     old = partition.reservation(session, request.quota_dir)
+    # A recalled reservation only shrinks. It covers the staged writes until the mount has committed them.
     if old is not None and old.recalled and request.staged:
         old.bytes = min(old.bytes, request.staged)
         return ReserveReply(reserved_bytes=old.bytes, recalled=True)
@@ -40,11 +41,14 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
             return ReserveReply(recalled=True)
     free = partition.unpromised_bytes(request.quota_dir)
     needed = request.staged + request.wanted
+    # No quota applies, so nothing has to be recorded.
     if free == MAX_INT64:
         return ReserveReply(reserved_bytes=MAX_INT64)
     if request.wanted and needed <= free and len(reservations) < MAX_RESERVATIONS:
+        # Grant some spare bytes, so that the mount does not have to ask for every write.
         granted = needed + min(MAX_SPARE_BYTES, (free - needed) // 4)
     else:
+        # Cover only the writes that are already staged, as far as the free quota or the old reservation allows.
         granted = min(request.staged, max(free, 0 if old is None else old.bytes))
     if granted:
         reservations.append(Reservation(session, request.quota_dir, granted, partition.state.clock))

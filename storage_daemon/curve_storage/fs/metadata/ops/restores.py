@@ -1,6 +1,10 @@
 """Build a quota directory from the items of a snapshot or a backup, and give it its name when it is complete.
 
 The directory is a consistent tree after every command, so it can be checked and deleted like any other.
+
+Items refer to inodes by their index in the tree. A restore reserves consecutive inode numbers, so the inode with index
+`i` gets the number `top + i`, where `top` is the new quota directory itself. With `borrow`, the new files share the
+snapshot's objects (see `sharing`). Otherwise the caller has already copied them.
 """
 
 from __future__ import annotations
@@ -68,7 +72,9 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
     size = files = 0
     for item in request.items:
         if isinstance(item, TreeInode):
-            if not item.index == restore.created < restore.reserved or partition.peek(top + item.index) is not None:
+            # Inodes must arrive in the order of their indexes, and stay within the reserved numbers.
+            is_next = item.index == restore.created and item.index < restore.reserved
+            if not is_next or partition.peek(top + item.index) is not None:
                 fail(errno.EINVAL)
             _create_inode(partition, top, item, get_inode(item.parent) if item.index else None)
             restore.created += 1
@@ -126,6 +132,7 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
         return
     if objects is not None and borrow:
         sharing.borrow(partition, inode.quota_dir, item.ino, objects)
+        # Object names contain an inode number, so the slice must remember the file for which they were written.
         file_slice = replace(file_slice, objects=replace(objects, origin=objects.origin or item.ino))
     elif objects is not None and objects.origin:
         fail(errno.EINVAL)

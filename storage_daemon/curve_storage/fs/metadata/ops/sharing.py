@@ -11,6 +11,9 @@ removes the slice. A clone gets its own copy.
 
 A snapshot adds its references page by page, some time after its point in time. Until it has finished, it therefore
 also gets a reference to every slice that is removed from its source, unless that was written after the point in time.
+
+Taking a snapshot is called a *capture*. A snapshot's reference is a *hold*, and a clone that has the slice is a
+*borrower*.
 """
 
 from __future__ import annotations
@@ -137,6 +140,7 @@ def borrow(partition: Partition, quota_dir: int, ino: int, objects: SliceObjects
 
 
 def _count_borrower(partition: Partition, record: SharedSlice, quota_dir: int, sign: int) -> None:
+    """Add a clone's file to a record and to the usage of its quota directory, or remove it if `sign` is -1."""
     record.borrowers += sign
     record.borrower_dirs ^= quota_dir
     partition.space_change(quota_dir).borrowed += sign * record.file_slice.length
@@ -160,12 +164,14 @@ def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: S
     for snapshot_id, capture in partition.state.captures.items():
         marker = keys.key(keys.CAPTURED, snapshot_id) + key
         if capture.covers(inode.quota_dir) and partition.get(marker) is None:
+            # The snapshot may not have reached this slice yet. The marker lets the end of the capture drop this hold.
             partition.put(marker, b"")
             hold(partition, inode.quota_dir, key, file_slice)
     if (record := _take(partition, key)) is None:
         return False
     if inode.quota_dir == record.quota_dir:
         record.original = False
+        # If the slice is inline, this moves its data from the file to the record.
         record.file_slice = file_slice
     else:
         _count_borrower(partition, record, inode.quota_dir, -1)
@@ -189,6 +195,7 @@ def _store(partition: Partition, key: bytes, record: SharedSlice) -> None:
         return
     partition.delete(key)
     if record.borrowers:
+        # Only one clone has the slice, and becomes its owner. With one borrower, `borrower_dirs` is its directory.
         _count_borrower(partition, record, record.borrower_dirs, -1)
     elif not record.original and record.file_slice.objects is not None:
         ino, session, number = keys.unpack(key, 3)

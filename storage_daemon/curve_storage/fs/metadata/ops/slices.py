@@ -5,6 +5,9 @@ A file's size and slices change together in one command, after the client has up
 - Beyond the file's size, its slices yield only zeros.
 - A slice that is removed is recorded as garbage by the same command, unless it is still shared (see `sharing`). An
   object is therefore never deleted while a slice refers to it, and never leaked once a slice has referred to it.
+
+A file is divided into *chunks* of 64 MiB. A slice is one written range within a chunk, and its sequence number says
+which of two overlapping slices is the newer. A *hole* is a slice without data, which hides older data.
 """
 
 from __future__ import annotations
@@ -109,7 +112,10 @@ def allocate(partition: Partition, request: Allocate) -> InodeReply:
         fail(errno.EFBIG)
     before = _new_version(partition, inode)
     inode.mtime = inode.ctime = request.time
-    done = not request.clear or _zero_range(partition, inode, request.offset, min(end, inode.size)) <= request.offset
+    done = True
+    if request.clear:
+        zeroed_from = _zero_range(partition, inode, request.offset, min(end, inode.size))
+        done = zeroed_from <= request.offset
     if done and request.preallocate:
         done = _preallocate(partition, inode, request.offset - request.offset % BLOCK_SIZE, _round_up(end))
     elif done and request.clear:
@@ -129,6 +135,7 @@ def _round_up(offset: int) -> int:
 def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bool:
     """Add a range to a file's preallocation. Return False if it has so many slices that another step is needed."""
     ranges = inode.preallocated
+    # Skip the part that is already preallocated, for example by the previous step.
     for low, high in ranges:
         if low <= start < high:
             start = high
@@ -137,11 +144,13 @@ def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bo
     if len(ranges) >= MAX_PREALLOCATED_RANGES - 1:
         # Extend the preceding range instead, or start at 0, for which a place is always free.
         start = max([0] + [high for _, high in ranges if high <= start])
+    # The slices in the new range must be counted, so one step stops at the chunk in which the scan reaches its limit.
     stop = end
     found = _scan_range(partition, inode, start, end, MAX_SLICES_PER_STEP)
     if len(found) == MAX_SLICES_PER_STEP:
         last_key, _ = found[-1]
         stop = min(end, _chunk_end(keys.chunk_of(last_key)))
+    # Merge the new range with all that overlap or touch it.
     joined = [(start, stop)] + [(low, high) for low, high in ranges if low <= stop and start <= high]
     others = [(low, high) for low, high in ranges if high < start or stop < low]
     merged = min([low for low, _ in joined]), max([high for _, high in joined])
@@ -340,6 +349,7 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     if partition.state.has_shared and sharing.remove_from_file(partition, inode, seq, file_slice):
         return
     if file_slice.objects is not None:
+        # No reader needs the data of a deleted quota directory, but a metadata dump may.
         time = (
             DUE_IMMEDIATELY
             if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64
@@ -360,19 +370,21 @@ def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: 
         return start
     inode.truncations += 1
     first = keys.key(keys.SLICE, inode.ino, start // CHUNK_SIZE)
-    before = (end - 1) // CHUNK_SIZE + 1
+    # Everything in the range from the start of this chunk on is zero already.
+    chunk = (end - 1) // CHUNK_SIZE + 1
     dropped = 0
-    while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, before), 1, backwards=True):
+    while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, chunk), 1, backwards=True):
         if dropped >= MAX_SLICES_PER_STEP:
-            return min(before * CHUNK_SIZE, size)
+            return min(chunk * CHUNK_SIZE, size)
+        # Go to the previous chunk that has any slices.
         last_key, _ = last[0]
-        before = keys.chunk_of(last_key)
-        if start <= before * CHUNK_SIZE and _chunk_end(before) <= end and _thin_out_chunk(partition, inode, before):
+        chunk = keys.chunk_of(last_key)
+        chunk_start = chunk * CHUNK_SIZE
+        covers_chunk = start <= chunk_start and _chunk_end(chunk) <= end
+        if covers_chunk and _thin_out_chunk(partition, inode, chunk):
             # Do not return the start of the chunk, because the caller might mistake that for completion.
-            return min(before * CHUNK_SIZE + 1, size)
-        dropped += _zero_in_chunk(
-            partition, inode, before, max(start, before * CHUNK_SIZE), min(end, (before + 1) * CHUNK_SIZE)
-        )
+            return min(chunk_start + 1, size)
+        dropped += _zero_in_chunk(partition, inode, chunk, max(start, chunk_start), min(end, chunk_start + CHUNK_SIZE))
     return start
 
 

@@ -1,4 +1,8 @@
-"""Capture and release the part of a snapshot that lies in one partition. `fs.snapshots.capture` drives the steps."""
+"""Capture and release the part of a snapshot that lies in one partition. `fs.snapshots.capture` drives the steps.
+
+A *capture* is the time during which a snapshot is being taken. The snapshot's metadata is stored as *pages*, each a
+list of inodes, names and slices. Its file data is not copied: each page holds references to the slices (see `sharing`).
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ from curve_storage.fs.protocol.snapshots import InlineReference, StoredItem, Tre
 MAX_FREEZE_MS: Final = 2000
 """The longest time for which a snapshot of several partitions delays changes."""
 _MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
+"""The longest time for which a capture keeps mounts from getting write leases, in case it never resumes them."""
 _REFERENCES_PER_STEP: Final = 256
 _DROPPED_TTL_MS: Final = 24 * 3600 * 1000
 """How long the capture of a dropped snapshot is refused. The worker ends an abandoned session much earlier."""

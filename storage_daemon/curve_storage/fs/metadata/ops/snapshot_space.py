@@ -1,4 +1,9 @@
-"""Add up what the snapshots of a quota directory hold. `fs.snapshots.admission` compares that with the limits."""
+"""Add up what the snapshots of a quota directory hold. `fs.snapshots.admission` compares that with the limits.
+
+*Held* bytes are those that only snapshots keep, because the files have overwritten or deleted them. They still count
+after their quota directory has been deleted: for the clone that inherits them (see `successors`), and for the
+directory's tenant, which is usually a namespace (see `trash_shares`).
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     if (room := space.room(partition)) is not None:
         # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.
         reply.store_room = room if 2 * reply.held <= room else room + space.recoverable_bytes(partition)
+    # A directory without a size has no limit on its snapshots.
     if not directory.usage.max_bytes:
         return reply
     tenant = tenant_of(ino, directory)
@@ -32,6 +38,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
             usage = partition.space(each.ino)
             # What a directory in the trash shares with its snapshots remains when it is purged.
             reply.held_by_deleted += usage.held + usage.shared + usage.snapshot_metadata
+    # The tenant's limit is the sum of those of its directories. It can be exceeded only if this one's is.
     if reply.held_by_deleted > _limit_of(directory):
         existing = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
         reply.deleted_limit = sum(

@@ -11,6 +11,11 @@ the store's room if that is less.
 
 Snapshots reserve no space. A directory that exceeds its quota because of its snapshots therefore cannot write to the
 last 15% of the store.
+
+The store's *free* bytes are those at its present size, and its *room* adds the bytes by which it can still grow.
+*Hidden* data has been overwritten or truncated, and is freed by compaction. *Pending* data belongs to deleted files and
+removed slices, and is freed by garbage collection. Together they are *reclaimable*. Space that is *recoverable* also
+includes the trash that may be purged early (see `trash_shares`).
 """
 
 from __future__ import annotations
@@ -64,15 +69,18 @@ _UNKNOWN_STORE_ALLOWANCE: Final = 16 * GiB
 """In a store of unknown size, a directory may have this many overwritten bytes more than its files contain."""
 _MIN_ALLOWANCE: Final = MiB
 _MAX_BUDGET: Final = 512 * MiB
+"""The most bytes that a mount may write on the strength of one reply of `write_budget`."""
 _MAX_INLINE_BUDGET: Final = MiB
 _FULL_MS: Final = 10_000
 """The time for which the store counts as nearly full after it has refused an object."""
 _CAN_FREE_MS: Final = 1000
+"""The time for which `_make_room` reuses its answer."""
 _FULL_SHORTFALL: Final = 32 * MiB
 """The bytes that must be freed after the store has refused an object."""
 AMPLE_FREE_BYTES: Final = 4 * GiB
 """While this many bytes are free, a nearly full store keeps its trash and its retention period."""
 _MAX_HOLDS: Final = 64
+"""The most periods in `StoreState.holds`. A further one extends the last instead."""
 _MAX_REFUSED_TENANTS: Final = 64
 _NO_TENANT: Final = ""
 
@@ -143,7 +151,7 @@ def record_orphan_scan(partition: Partition) -> Reply:
 def hold_garbage(partition: Partition, request: HoldGarbage) -> Reply:
     """Postpone the deletion of objects that become unreferenced from now on, so that a metadata dump stays usable."""
     now = partition.state.clock
-    holds = [hold for hold in _load(partition).holds if hold[1] > now]
+    holds = [(start, end) for start, end in _load(partition).holds if end > now]
     start, end = holds.pop() if len(holds) >= _MAX_HOLDS else (now, now)
     return _update(partition, holds=[*holds, (start, max(end, now + request.seconds * 1000))])
 
@@ -182,7 +190,11 @@ def _room_when_nearly_full(store: StoreState) -> int:
 
 
 def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
-    """Return the bytes by which the store will still be too full after compaction and garbage collection."""
+    """Return the bytes by which the store will still be too full after compaction and garbage collection.
+
+    With `with_reserve`, the store is too full unless it has some room to spare. Otherwise it is too full only after it
+    has refused an object.
+    """
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
@@ -191,12 +203,13 @@ def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(store))
     needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
-    elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
+    reclaimable_elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
+    # The store has just refused an object, and cannot grow.
     if partition.state.clock < store.full_until and store.limit == store.capacity:
         freed = max(0, store.usage_when_full - usage.total)
         # Compaction needs free space itself, so it does not count here.
-        return max(0, max(needed, _FULL_SHORTFALL - freed) - usage.pending - elsewhere)
-    return max(0, needed - _reclaimable(usage) - elsewhere)
+        return max(0, max(needed, _FULL_SHORTFALL - freed) - usage.pending - reclaimable_elsewhere)
+    return max(0, needed - _reclaimable(usage) - reclaimable_elsewhere)
 
 
 def _total_usage(partition: Partition) -> SpaceUsage:
@@ -278,7 +291,8 @@ def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, sto
     # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count, because the
     # worker collects them before they take much of the free space, and then those that snapshots have are held.
     unfreeable = min(usage.hidden + usage.trash, usage.shared + usage.borrowed)
-    return 0 < quota_dir.usage.max_bytes < usage.live - usage.borrowed + usage.held + inherited + unfreeable
+    occupied = usage.live - usage.borrowed + usage.held + inherited + unfreeable
+    return 0 < quota_dir.usage.max_bytes < occupied
 
 
 def _missing_room(partition: Partition, store_room: int) -> int:
@@ -327,6 +341,7 @@ def request_space(partition: Partition, session: int, request: RequestSpace) -> 
     _mark_full(partition)
     _mark_refused(partition, _NO_TENANT)
     if store.limit > store.capacity:
+        # The store will grow by itself.
         return RequestSpaceReply(expected=True)
     has_worker = store.reported_at is not None and now - store.reported_at <= SESSION_TTL * 1000
     has_garbage = bool(partition.space().pending or partition.scan_prefix(keys.DELETED_DIR, 1))
@@ -335,6 +350,7 @@ def request_space(partition: Partition, session: int, request: RequestSpace) -> 
 
 
 def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
+    """Return the tenant whose file a session is writing, or _NO_TENANT if that cannot be determined."""
     if (inode := partition.peek(ino)) is not None:
         inos = [inode.quota_dir]
     else:
@@ -360,6 +376,7 @@ def _make_room(partition: Partition, tenant: str) -> bool:
 
 
 def _mark_refused(partition: Partition, tenant: str) -> None:
+    """Record that the store has just refused an object of this tenant, and drop the expired records."""
     earlier = _load(partition).refused_until
     kept = {each: earlier[each] for each in _refused_tenants(partition)[:_MAX_REFUSED_TENANTS]}
     _update(partition, refused_until=kept | {tenant: partition.state.clock + _FULL_MS})
@@ -390,7 +407,10 @@ def trash_to_purge(partition: Partition) -> trash_shares.Excess | None:
         # A share gives way to its tenant's writes, but not to a reserve that another tenant could then use up.
         needed = _shortfall(partition, with_reserve=False)
         excess = _excess_trash(partition, refused) if needed else []
-    return excess[0]._replace(bytes=min(needed, excess[0].bytes)) if excess else None
+    if not excess:
+        return None
+    largest = excess[0]
+    return largest._replace(bytes=min(needed, largest.bytes))
 
 
 def recoverable_bytes(partition: Partition) -> int:
@@ -404,6 +424,7 @@ def recoverable_bytes(partition: Partition) -> int:
 
 
 def _mark_full(partition: Partition) -> None:
+    """Treat the store as nearly full for _FULL_MS, because it has just refused an object."""
     store = _load(partition)
     now = partition.state.clock
     # Retries must not purge more and more trash in a store where deleting frees nothing, such as a versioned bucket.

@@ -1,4 +1,8 @@
-"""Keep the table of a file system's object stores, and find files for the cold store."""
+"""Keep the table of a file system's object stores, and find files for the cold store.
+
+Partition 0 has the authoritative table, and the others get copies. The cold store is an optional, cheaper store to
+which the maintenance worker moves files that have not changed for a long time (see `fs.maintenance.tiering`).
+"""
 
 from __future__ import annotations
 

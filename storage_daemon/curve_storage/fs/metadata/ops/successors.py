@@ -57,11 +57,18 @@ def _successor_of(partition: Partition, ino: int) -> int:
     """Return the successor of a quota directory, or 0 if it has none or is not deleted."""
     removed = partition.get(keys.key(keys.REMOVED_QUOTA_DIR, ino))
     source = partition.get_quota_dir(ino) if removed is None else decode_quota_dir(removed)
+    # A deleted directory is either in the trash, or has been removed for good.
     if source is None or (removed is None and not source.in_trash):
         return 0
     for key, _ in partition.scan_prefix(keys.key(keys.CLONE, ino), _MAX_CANDIDATES):
         _source, clone_ino = keys.unpack(key, 2)
         clone = partition.get_quota_dir(clone_ino)
-        if clone is not None and claim_of(clone.labels)[0] in ("", claim_of(source.labels)[0]):
+        # A clone that belongs to no PVC has no namespace, and qualifies too.
+        if clone is not None and _namespace_of(clone) in ("", _namespace_of(source)):
             return clone.ino
     return 0
+
+
+def _namespace_of(quota_dir: QuotaDirectory) -> str:
+    namespace, _claim, _volume = claim_of(quota_dir.labels)
+    return namespace

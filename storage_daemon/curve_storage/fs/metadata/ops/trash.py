@@ -67,6 +67,7 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
         if (entry := trash_entries.find(partition, entry_id)) is None:
             continue
         trash_entries.remove(partition, entry)
+        # Remember the newest purged entry of each directory, so that a restore can tell that it would be incomplete.
         last = partition.get(key := keys.key(keys.PURGED, entry.parent))
         if (last is None or trash_entries.decode(last).id < entry.id) and partition.peek(entry.parent) is not None:
             partition.put(key, encode(entry))
@@ -98,6 +99,7 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     if expired or not (files or quota_dirs):
         return expired, False
     # Nothing has expired. Look for a quota directory that is gone, or whose trash exceeds its quota.
+    # The scan starts at 1, because the number 0 stands for the files outside all quota directories.
     usages = partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else []
     for key, value in usages:
         (ino,) = keys.unpack(key, 1)
@@ -118,14 +120,23 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return [entry], True
+    return _find_for_full_store(partition), True
+
+
+def _find_for_full_store(partition: Partition) -> list[TrashEntry]:
+    """Return the entries that this partition must purge because the object store is short of space, if any."""
     excess = space.trash_to_purge(partition)
     if excess is None or excess.local is None:
-        return [], True
+        return []
     trash = excess.local
     # Files go first, because a whole quota directory is the greater loss and may free much more than is needed.
     heads = [entry for ino in trash.with_files for entry in trash_entries.oldest_in(partition, ino, 1)]
-    entries = _least_needed(partition, min(heads, key=lambda entry: entry.id).quota_dir) if heads else trash.quota_dirs
-    return _take(entries[:_ENTRIES_PER_STEP], excess.bytes, 0), True
+    if heads:
+        oldest = min(heads, key=lambda entry: entry.id)
+        entries = _least_needed(partition, oldest.quota_dir)
+    else:
+        entries = trash.quota_dirs
+    return _take(entries[:_ENTRIES_PER_STEP], size=excess.bytes, count=0)
 
 
 def _least_needed(partition: Partition, quota_dir: int) -> list[TrashEntry]:

@@ -1,4 +1,9 @@
-"""Store and read the entries of the trash. `fs.metadata.ops.trash` restores and purges them."""
+"""Store and read the entries of the trash. `fs.metadata.ops.trash` restores and purges them.
+
+An entry stands for one removed name, or for a whole deleted quota directory. The entries of names are also indexed by
+quota directory and by name. If a name is removed again, the earlier entry becomes an *old version*, which is purged
+first when space is short.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,8 @@ decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
 def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
     """Add a trash entry for a name that is about to be removed from `parent`, so that it can be restored."""
     state = partition.state
-    state.last_trash_id = partition.number << INO_BITS | state.last_trash_id + 1
+    # Like an inode number, the ID contains the partition number.
+    state.last_trash_id = (partition.number << INO_BITS) | (state.last_trash_id + 1)
     entry = TrashEntry(
         id=state.last_trash_id,
         ino=inode.ino,
@@ -40,7 +46,8 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
     partition.count_name(entry.quota_dir, name, 1)
     inode.trash_links += 1
     if not entry.is_directory:
-        if (older := partition.get(name_key := keys.key(keys.TRASH_NAME, parent.ino) + name)) is not None:
+        name_key = keys.key(keys.TRASH_NAME, parent.ino) + name
+        if (older := partition.get(name_key)) is not None:
             partition.put(keys.key(keys.OLD_VERSION, entry.quota_dir, int.from_bytes(older)), b"")
         partition.put(name_key, entry.id.to_bytes(8))
 
@@ -54,7 +61,9 @@ def remove(partition: Partition, entry: TrashEntry) -> None:
     partition.delete(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id))
     partition.space_change(entry.quota_dir).trash_entries -= 1
     partition.count_name(entry.quota_dir, entry.name, -1)
-    if partition.get(name_key := keys.key(keys.TRASH_NAME, entry.parent) + entry.name) == entry.id.to_bytes(8):
+    name_key = keys.key(keys.TRASH_NAME, entry.parent) + entry.name
+    is_newest_version = partition.get(name_key) == entry.id.to_bytes(8)
+    if is_newest_version:
         partition.delete(name_key)
     else:
         partition.delete(keys.key(keys.OLD_VERSION, entry.quota_dir, entry.id))
@@ -86,5 +95,9 @@ def old_versions(partition: Partition, quota_dir: int, limit: int) -> list[Trash
 
 
 def _read_index(partition: Partition, prefix: bytes, limit: int) -> list[TrashEntry]:
-    index = partition.scan_prefix(prefix, limit)
-    return [entry for key, _ in index if (entry := find(partition, keys.unpack(key, 2)[1])) is not None]
+    entries = []
+    for key, _ in partition.scan_prefix(prefix, limit):
+        _quota_dir, entry_id = keys.unpack(key, 2)
+        if (entry := find(partition, entry_id)) is not None:
+            entries.append(entry)
+    return entries

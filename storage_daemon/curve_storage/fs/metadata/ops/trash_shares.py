@@ -59,36 +59,57 @@ class Excess(NamedTuple):
 
 def tenant_of(ino: int, quota_dir: QuotaDirectory | None) -> str:
     """Return the name of the tenant that owns the quota directory with this inode number and record."""
-    return (claims.claim_of(quota_dir.labels)[0] if quota_dir else "") or f"/{ino}"
+    if quota_dir is not None:
+        namespace, _claim, _volume = claims.claim_of(quota_dir.labels)
+        if namespace:
+            return namespace
+    # No namespace has a slash in its name.
+    return f"/{ino}"
 
 
 def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
-    """Return each tenant's trash, without the data that is certain to remain when all trash is purged."""
+    """Return each tenant's trash, without the data that is certain to remain when all trash is purged.
+
+    Data remains if a snapshot or an existing clone refers to it. The counters of `SpaceUsage` say how much a directory
+    shares, but not which files, so each size is an upper bound on what purging frees.
+    """
     found: defaultdict[str, LocalTrash] = defaultdict(LocalTrash)
     total = partition.space()
-    deleted = [(each, partition.space(each.ino)) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)]
-    with_files = partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)) if total.trash else []
-    usages = [(key, decode_space(value)) for key, value in with_files]
-    borrowed = sum(usage.borrowed for _, usage in deleted) + sum(min(each.borrowed, each.trash) for _, each in usages)
-    for key, usage in usages:
-        if size := _freeable(usage.trash, usage, borrowed):
-            (ino,) = keys.unpack(key, 1)
+    deleted_dirs = [
+        (entry, partition.space(entry.ino)) for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)
+    ]
+    usage_by_dir = _usage_by_quota_dir(partition) if total.trash else {}
+    # Data that only clones in the trash borrow stops being shared when those are purged too.
+    borrowed_by_trash = sum(usage.borrowed for _, usage in deleted_dirs)
+    borrowed_by_trash += sum(min(usage.borrowed, usage.trash) for usage in usage_by_dir.values())
+
+    # First count the removed files of each quota directory, and then the deleted quota directories.
+    for ino, usage in usage_by_dir.items():
+        if size := _freeable(usage.trash, usage, borrowed_by_trash):
             trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
             trash.bytes += size
             trash.with_files.append(ino)
-    for entry, usage in deleted:
+    for entry, usage in deleted_dirs:
         # Purging a clone frees nothing that its source still has. At most `lent` bytes are kept for clones alone.
-        if size := max(0, _freeable(entry.size, usage, borrowed) - max(0, usage.borrowed - total.lent)):
+        kept_by_source = max(0, usage.borrowed - total.lent)
+        if size := max(0, _freeable(entry.size, usage, borrowed_by_trash) - kept_by_source):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
             trash.bytes += size
             trash.quota_dirs.append(msgspec.structs.replace(entry, size=size))
     return dict(found)
 
 
+def _usage_by_quota_dir(partition: Partition) -> dict[int, SpaceUsage]:
+    """Return the space usage of each quota directory. The number 0 stands for the files outside all of them."""
+    pairs = partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE))
+    return {keys.first_number(key): decode_space(value) for key, value in pairs}
+
+
 def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
     """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone."""
     in_files = usage.live + usage.hidden + usage.trash + usage.unlinked
-    return max(0, min(size, in_files - max(0, usage.shared - borrowed_by_trash)))
+    stays_shared = max(0, usage.shared - borrowed_by_trash)
+    return max(0, min(size, in_files - stays_shared))
 
 
 def report(partition: Partition) -> dict[str, TenantTrash]:
@@ -108,11 +129,13 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
     reports[partition.number] = {tenant: trash.summary for tenant, trash in local.items()}
     sizes: Counter[str] = Counter()
     # All partitions see the same shortage, so only the one with a tenant's least needed entry purges for it.
+    # For each tenant, this has the time of that entry and the number of its partition.
     first: dict[str, tuple[int, int]] = {}
     for number, tenants in reports.items():
         for tenant, trash in tenants.items():
             sizes[tenant] += trash.bytes
-            first[tenant] = min(first.get(tenant, (trash.oldest, number)), (trash.oldest, number))
+            candidate = (trash.oldest, number)
+            first[tenant] = min(first.get(tenant, candidate), candidate)
     share = trash_share(store_size, len(sizes))
     found = []
     for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant)):
