@@ -2,6 +2,9 @@
 
 This is only a shortcut. It makes one attempt, and the caller sends a GET to the object server after any failure. That
 GET also makes the server find a copyset's new leader, whose address then comes with the next tickets.
+
+A *ticket* is a signed permission to read one part of an object from one chunkserver. Tickets expire, and are cached
+until shortly before that.
 """
 
 from __future__ import annotations
@@ -120,7 +123,10 @@ class DirectReader:
     def needs_tickets(self, name: str) -> bool:
         """Return whether `request_tickets` must be called before this object is read."""
         known = self._tickets.get(name)
-        return known is None or known[0] <= self._loop.time()
+        if known is None:
+            return True
+        expires, _ = known
+        return expires <= self._loop.time()
 
     def drop_tickets(self, name: str) -> None:
         """Forget an object's tickets, so that its next read requests new ones."""
@@ -209,6 +215,7 @@ class DirectReader:
             for future in futures:
                 replies.append(await future)
         except CurveError as error:
+            # The replies are awaited in order, so the first one that is missing has failed.
             connection = connections[len(replies)]
             # Errors that the chunkserver has sent do not name its address.
             if isinstance(error, (DeadlineExceeded, Unavailable)) and error.where == connection.channel.address:

@@ -95,6 +95,7 @@ class DirectoryStore:
                     file.seek(offset)
                     return file.read(length)
             except FileNotFoundError:
+                # This raises if the whole directory is missing, which is an outage and not a missing object.
                 self._root.stat()
                 raise NotFound("there is no such object", where=str(self._root / name)) from None
             except OSError as error:
@@ -117,6 +118,7 @@ class DirectoryStore:
         def unlink() -> None:
             for name in names:
                 (self._root / name).unlink(missing_ok=True)
+            # If the disk is not mounted, the objects only seemed to be gone.
             self._root.stat()
 
         await self._run(unlink)
@@ -160,6 +162,7 @@ class DirectoryStore:
 
     async def clear(self) -> None:
         def remove() -> None:
+            # A missing root counts as cleared only if its parent exists, because the disk may not be mounted.
             self._root.parent.stat()
             if self._root.exists():
                 shutil.rmtree(self._root)

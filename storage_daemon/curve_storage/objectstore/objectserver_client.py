@@ -1,4 +1,10 @@
-"""The client for `curve-objectserver`, which follows redirects to the active server (the holder) of a volume."""
+"""The client for `curve-objectserver`, which follows redirects to the active server (the holder) of a volume.
+
+The first request goes to the store's address, usually a Kubernetes Service that leads to any of its servers. A standby
+answers with the address of the holder, which the client then uses directly. If the holder stops answering, the client
+returns to the Service and reports it as *suspect*, so that a standby checks it and may take over. If only this client
+cannot reach the holder, it asks the standby to *relay* its requests for a while.
+"""
 
 from __future__ import annotations
 
@@ -129,19 +135,19 @@ class ObjectServerClient:
             self._holder = None
             await self._channels.drop(gone.address)
         holder = self._holder
-        hops = _MAX_HOPS
+        hops_left = _MAX_HOPS
         redirected = False
         while True:
             address = holder.address if holder else self._address
-            hops -= 1
+            hops_left -= 1
             if self._suspect_holder and not holder:
                 await self._connect_to_service()
             channel = self._channels.channel(address)
             timeout = self._timeout
             relay = asyncio.get_running_loop().time() < self._relay_until
-            connected = channel.connected
+            was_connected = channel.connected
             meta = encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay))
-            pinging = redirected and not connected
+            pinging = redirected and not was_connected
             try:
                 # Ping first, so that an unreachable holder does not cost the full timeout.
                 if pinging:
@@ -155,7 +161,7 @@ class ObjectServerClient:
                 # Drop the connection, because a new one may lead to another server.
                 if holder or not error.leader:
                     await self._drop_connection(holder, channel)
-                if not hops:
+                if not hops_left:
                     raise
                 holder = protocol.get_redirect_target(error)
                 redirected = holder is not None
@@ -167,13 +173,15 @@ class ObjectServerClient:
                 timed_out = isinstance(error, DeadlineExceeded)
                 if timed_out or redirected:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
+                # A ping has a short timeout of its own, which says nothing about the timeout of requests.
                 timed_out = timed_out and not pinging
                 # The server's machine may have failed silently, and its host name may now resolve to another one.
                 if timed_out:
                     self._timeout = min(2 * timeout, _MAX_TIMEOUT)
                 if timed_out or holder:
                     await self._drop_connection(holder, channel)
-                if timed_out or not hops or not (holder or connected):
+                # Going back to the Service helps only if this attempt went to a holder or used an old connection.
+                if timed_out or not hops_left or not (holder or was_connected):
                     raise
                 holder = None
                 redirected = False

@@ -1,4 +1,9 @@
-"""An object store in a bucket of S3 or of an S3-compatible server."""
+"""An object store in a bucket of S3 or of an S3-compatible server.
+
+It uses the obstore library, which reports the HTTP status and the S3 error code only in the text of its errors. This
+module parses them to tell a full bucket, a refused object and an outage apart. The library's options are fixed for each
+client, so there is one client for each purpose, such as uploads with a CRC.
+"""
 
 from __future__ import annotations
 
@@ -118,11 +123,13 @@ class S3Store:
         self._opened_with = dict(options)
         self._bulk_delete = True
         self._large_uploads: _Purpose = "upload_with_wrong_crc"
+        """The client for the next large upload. See `_try_upload_with_crc`."""
         self._failed_probes = 0
         self._uploads = TransferWindow()
         self._downloads = TransferWindow()
         self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
+        """For each object whose upload is being refused, the monotonic time of the first refusal."""
         with self._errors():
             self._client()
 
@@ -205,6 +212,7 @@ class S3Store:
         if purpose == "upload":
             return False
         if purpose == "upload_with_wrong_crc":
+            # Concurrent uploads must not probe too. The value also stays if the server ignores the wrong CRC.
             self._large_uploads = "upload"
         try:
             await self._upload(purpose, name, data)

@@ -47,6 +47,7 @@ class TransferWindow:
                 self.timeout_factor = min(self.timeout_factor * 2, MAX_TIMEOUT_FACTOR)
             raise
         else:
+            # After a quick transfer, first shorten the timeout again, and only then allow more transfers.
             if loop.time() - start < allowed / 4:
                 if self.timeout_factor > 1:
                     self.timeout_factor //= 2
@@ -55,6 +56,7 @@ class TransferWindow:
             return result
         finally:
             self._active -= 1
+            # Wake all waiters, because the limit may have changed. Each checks it again.
             waiters = self._waiters
             self._waiters = []
             for waiter in waiters:

@@ -66,11 +66,12 @@ async def export_pages(metadata: RemoteMetadataClient, filesystem: int) -> Async
         prefix = keys.prefix(filesystem, partition_ino >> INO_BITS)
         view = secrets.randbits(63)
         after = b""
-        while (
-            reply := await metadata.query(partition_ino, ExportPage(view, after), expected=(errno.ESTALE, errno.EBUSY))
-        ).pairs:
+        while True:
+            reply = await metadata.query(partition_ino, ExportPage(view, after), expected=(errno.ESTALE, errno.EBUSY))
+            if not reply.pairs:
+                break
             yield [(prefix + key, value) for key, value in reply.pairs]
-            after = reply.pairs[-1][0]
+            after, _ = reply.pairs[-1]
         if reply.errno:
             why = (
                 "too many exports are running"
@@ -118,6 +119,7 @@ async def save(cluster: Cluster, name: str, path: Path, keep_seconds: int = 0) -
 
 
 async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> int:
+    # The dump's header has the number of pairs, which is known only at the end. So the pairs go to a spool file first.
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
@@ -158,6 +160,7 @@ def read(path: Path, kv_store: KvStore) -> list[Partition]:
         while data := file.read(MiB):
             pairs = reader.feed(data)
             kv_store.write(dict(pairs))
+            # A key starts with the file system ID and the partition number, 4 bytes each. Each partition has one state.
             prefixes |= {key[:8] for key, _ in pairs if key[8:] == keys.STATE}
     reader.finish()
     if (format_version := kv_store.get(keys.FORMAT)) and format_version[0] > FORMAT:
@@ -272,7 +275,9 @@ def merged_store_table(partitions: list[Partition]) -> StoreTable:
     highest = max((each.objects.store for _, _, each in slices if each.objects), default=0)
     if highest > _MAX_STORE_ID:
         raise Corruption(f"cannot import the dump: it has the implausible store ID {highest}", todo="Use another dump")
-    return StoreTable(min(1, highest), (StoreEntry(), *[StoreEntry(phase=StorePhase.REMOVED)] * highest))
+    removed = [StoreEntry(phase=StorePhase.REMOVED)] * highest
+    # Version 0 stands for a file system that has only ever had one store.
+    return StoreTable(1 if removed else 0, (StoreEntry(), *removed))
 
 
 async def _check_sources(sources: Sequence[ObjectStore]) -> None:
@@ -310,6 +315,7 @@ async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStor
 
     async def copy() -> None:
         for ino, name, size in objects:
+            # Stop at the first complete copy. If there is none, keep the longest.
             data: bytes | memoryview = b""
             for source in sources:
                 with suppress(NotFound):

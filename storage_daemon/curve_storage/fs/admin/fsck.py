@@ -2,6 +2,10 @@
 
 The check changes nothing. If the metadata or the object store is unavailable, it fails with that error instead of
 reporting data as missing.
+
+It exports the metadata into a temporary database, and adds the names of all objects that the stores list. Each slice
+then *claims* its objects. An object that is not listed with the right size is read to find out what is wrong, and those
+that no slice claims are counted as unnamed.
 """
 
 from __future__ import annotations
@@ -206,7 +210,8 @@ class FilesystemCheck:
                 fault = await self._diagnose(store_id, file_slice.objects.name(ino, 0), file_slice, 0)
                 if not fault:
                     return True
-                mismatches += fault != "is missing"
+                if fault != "is missing":
+                    mismatches += 1
                 if mismatches >= MAX_REPAIR_SAMPLES:
                     return False
         return not slices
@@ -291,6 +296,7 @@ async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: 
     """
     if not partition_ino >> INO_BITS:
         return []
+    # A directory that exists both before and after the referrals are read must have had one all the time.
     before = {(each.ino, each.restores) for each in await quotas.list_partition(metadata, partition_ino)}
     referred = await referrals.list_names(metadata, partition_ino)
     return [

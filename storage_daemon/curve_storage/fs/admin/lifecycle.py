@@ -1,4 +1,8 @@
-"""Create, delete and maintain file systems. An interrupted operation continues when it is repeated."""
+"""Create, delete and maintain file systems. An interrupted operation continues when it is repeated.
+
+Creation and deletion each have three steps: the MDS records the intent, this module does the work on the metaservers
+and the object stores, and the MDS records the completion.
+"""
 
 from __future__ import annotations
 
@@ -174,6 +178,7 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
 
     Raises CurveError, and changes nothing, unless the name, object store and prefix lead to its objects.
     """
+    # A trial only grants access. The file system is registered after its marker object has been found.
     request.trial = True
     async with _connect(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
@@ -267,9 +272,10 @@ async def delete(
 
 
 def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
+    flags = "--leave-metadata --leave-objects" if leave_objects else "--leave-metadata"
     return (
         "Retry when a majority of the metaservers is available. If they are permanently lost, run: "
-        f"curve fs delete {name} --yes --leave-metadata{' --leave-objects' * leave_objects}"
+        f"curve fs delete {name} --yes {flags}"
     )
 
 

@@ -34,6 +34,7 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
         for pending in reserved.pending_partitions:
             partition_ino = pending.number << INO_BITS | ROOT_INO
+            # The MDS has only reserved the partition. It becomes active after it has been formatted like partition 0.
             if (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
                 raise FailedPrecondition(
                     f"cannot add partition {pending.number}: a partition with this number already has directories",

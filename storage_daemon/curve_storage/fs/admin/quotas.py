@@ -82,9 +82,11 @@ async def create_in(metadata: MetadataClient, command: CreateQuotaDirectory, can
     """Create a quota directory in one of these partitions, unless it exists. The reply may have EEXIST or ENOSPC."""
     expected = (errno.EEXIST, errno.ENOSPC, errno.EREMOTE)
     while True:
+        # Partition 0 either creates the directory itself, or replies with a referral to the partition that must.
         reply = await metadata.execute(ROOT_INO, replace(command, candidates=candidates), expected=expected)
         if reply.referral and await referrals.assign_name(metadata, command.name, reply.referral):
             reply = await metadata.execute(reply.referral, command, expected=expected)
+        # A referral or EREMOTE at this point means that the name's assignment has changed, so start again.
         if not reply.referral and reply.errno != errno.EREMOTE:
             return reply
 

@@ -1,6 +1,9 @@
 """Assign the names in the root directory to partitions. `fs.metadata.ops.referrals` explains the protocol.
 
 All functions may be interrupted and repeated. They raise CurveError if a partition that they need is unavailable.
+
+Partition 0 holds the root directory. If a quota directory lives in another partition, its entry in the root is a
+*referral* to that partition. The high bits of an inode number (`ino >> INO_BITS`) are the number of its partition.
 """
 
 from __future__ import annotations
@@ -26,15 +29,19 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
     """
     wanted = ino >> INO_BITS
     while True:
+        # Partition 0 needs no referral to itself. For it, the name only has to be free of one.
         if wanted:
             entry = (await metadata.execute(ROOT_INO, AddReferral(name, wanted, _now(metadata)))).entry
         else:
             entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
-        if entry is None or not (assigned := entry.ino >> INO_BITS):
-            return not wanted
+        assigned = 0 if entry is None else entry.ino >> INO_BITS
+        if entry is None or assigned == 0:
+            # The name is free, or is an ordinary entry of partition 0.
+            return wanted == 0
         accept = AcceptName(name, entry.ticket)
         if assigned == wanted and not (await metadata.execute(ino, accept, expected=(errno.ESTALE,))).errno:
             return True
+        # The referral leads elsewhere or was revoked. Remove it and start again, unless a directory uses the name.
         if not await release_name(metadata, name):
             return assigned == wanted
 
@@ -58,7 +65,8 @@ async def list_names(metadata: MetadataClient, partition_ino: int) -> set[bytes]
     query = ListReferrals(partition_ino >> INO_BITS)
     while page := (await metadata.query(ROOT_INO, query)).referrals:
         found += page
-        query.after = page[-1][1].position
+        _, last_entry = page[-1]
+        query.after = last_entry.position
     return {name for name, _ in found}
 
 

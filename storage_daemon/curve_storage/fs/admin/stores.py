@@ -118,7 +118,8 @@ class StoreAdmin:
         current = await self.load()
         table = current.with_store(location, cold_after)
         store = self.stores.connect(location)
-        if len(table.entries) == len(current.entries):
+        is_known = len(table.entries) == len(current.entries)
+        if is_known:
             # A new marker would make an empty replacement pass for the store.
             await self.stores.check(table.locations("").index(location))
             return table
@@ -145,6 +146,7 @@ class StoreAdmin:
         """
         table = await self.load()
         entry = table.entry(store_id)
+        # A repeated call skips this, unless it names another target.
         if entry.phase is StorePhase.OPEN or (entry.is_active and target not in (None, entry.target)):
             status = await read_status(self.stores)
             if target is None:
@@ -158,11 +160,13 @@ class StoreAdmin:
         await self.commit(table)
 
     async def _check_fit(self, store_id: int, space: StoreSpace | None, target: int, room: int) -> None:
+        """Raise NoSpace if a store's objects exceed `room`. They are listed only if its used space leaves that open."""
         if room == MAX_INT64 or (space is not None and space.total - space.free <= room):
             return
         needed = 0
         async for page in list_pages(self.stores.client(store_id)):
-            if (needed := needed + sum(size for _, size in page)) > room:
+            needed += sum(size for _, size in page)
+            if needed > room:
                 raise NoSpace(
                     f"cannot drain store {store_id}: it holds at least {format_size(needed)}, but store {target} has "
                     f"room for {format_size(room)}",

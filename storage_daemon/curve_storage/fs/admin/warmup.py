@@ -2,6 +2,8 @@
 
 This runs in the user's process with the user's permissions, and needs nothing but the mounted directory. Functions
 raise CurveError.
+
+Each request to the mount is a read of a virtual extended attribute of the file (see `fs.protocol.warmup`).
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ def warm_up(root: str, on_progress: Callable[[int, int], None]) -> list[FileStat
     for length in _map_concurrently(lambda each: _fetch(*each), ranges):
         done += length
         on_progress(done, total)
+    # Check again, because other users of the cache may have evicted some of the data meanwhile.
     versions = {file.path: file.version for file in files}
     files = _check_files(versions)
     if missing := sum(file.size - file.cached for file in files if file.version == versions[file.path]):

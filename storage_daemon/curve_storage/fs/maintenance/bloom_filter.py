@@ -14,6 +14,7 @@ class BloomFilter:
         self._salt = f"{salt:x}"
 
     def _positions(self, name: str) -> tuple[int, int]:
+        """Return the numbers of the two bits that stand for a name. Each comes from one half of its hash."""
         digest = hash(self._salt + name)
         count = 8 * len(self._bits)
         return (digest & 0xFFFFFFFF) % count, (digest >> 32 & 0xFFFFFFFF) % count
@@ -24,4 +25,7 @@ class BloomFilter:
 
     def __contains__(self, name: str) -> bool:
         first, second = self._positions(name)
-        return bool(self._bits[first >> 3] >> (first & 7) & self._bits[second >> 3] >> (second & 7) & 1)
+        return self._is_set(first) and self._is_set(second)
+
+    def _is_set(self, position: int) -> bool:
+        return bool(self._bits[position >> 3] & (1 << (position & 7)))

@@ -79,7 +79,9 @@ async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int 
     """
     chunk = None
     while True:
-        after = chunk.slices[-1][0] if chunk else 0
+        after = 0
+        if chunk:
+            after, _ = chunk.slices[-1]
         page = await metadata.query(ino, GetSlices(ino, index, after, find_shared=True), expected=(errno.ESTALE,))
         if page.inode is None:
             return None
@@ -87,6 +89,7 @@ async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int 
         chunk.slices.extend(page.slices)
         chunk.shared.update(page.shared)
         if (page.inode.truncations, page.layout) != (chunk.inode.truncations, chunk.layout):
+            # A truncation or a compaction has removed slices since the first page, so start again.
             chunk = None
         elif not page.has_more or len(chunk.slices) >= limit:
             return chunk
@@ -127,7 +130,9 @@ class Compactor:
         totals = CompactionTotals()
         async for inode in paths.walk_files(self._metadata, root):
             totals.files += 1
-            if inode.last_slice_seq > 1 or inode.size > INLINE_LIMIT >= inode.stored_bytes:
+            # A file with one slice needs work only if that is inline although the file is not small.
+            may_be_temporarily_inline = inode.stored_bytes <= INLINE_LIMIT < inode.size
+            if inode.last_slice_seq > 1 or may_be_temporarily_inline:
                 async for index in chunk_indexes(self._metadata, inode.ino):
                     await self._compact_completely(inode, index, Conditions(threshold, idle=True), totals)
                     on_progress(totals)
@@ -141,7 +146,8 @@ class Compactor:
             if (chunk := await load_chunk(self._metadata, inode.ino, index)) is None:
                 return
             # Later writes are left out, because this would otherwise never end for a file that is being written.
-            slices = [numbered for numbered in chunk.slices if numbered[0] <= inode.last_slice_seq]
+            slices = [(seq, each) for seq, each in chunk.slices if seq <= inode.last_slice_seq]
+            # Plan first without a limit, to tell "nothing to do" from "no room to do it".
             if (wanted := policy.choose(slices, conditions, shared=chunk.shared)) is None:
                 return
             if (plan := policy.choose(slices, conditions, await self.free_bytes(inode.ino), chunk.shared)) is None:

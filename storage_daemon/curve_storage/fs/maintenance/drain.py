@@ -81,6 +81,7 @@ class Drain:
         count = 0
         async for page in _find_missing(self._stores.client(self._source), self._stores.client(self._target)):
             count += len(page)
+            # The tasks share one iterator, so each object is copied by whichever is free.
             remaining = iter(page)
             await gather_or_cancel(self._copy(remaining) for _ in range(_MAX_CONCURRENT_COPIES))
         return count
@@ -123,14 +124,15 @@ class Drain:
 
 async def _find_missing(source: ObjectStore, target: ObjectStore) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield pages of the objects of `source` that `target` does not list with the same size."""
+    # Both listings are sorted by name. For each page of the source, read the target's up to the same name.
     after = ""
     async for page in list_pages(source):
         note_progress()
-        missing = {each for each in page if OBJECT_NAME.fullmatch(each[0])}
-        last = page[-1][0]
+        missing = {(name, size) for name, size in page if OBJECT_NAME.fullmatch(name)}
+        last, _ = page[-1]
         while after < last and (present := await target.listing(after)):
             note_progress()
             missing.difference_update(present)
-            after = present[-1][0]
+            after, _ = present[-1]
         after = last
         yield sorted(missing)

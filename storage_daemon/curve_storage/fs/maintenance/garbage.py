@@ -1,4 +1,8 @@
-"""Remove unlinked files and delete the objects of removed slices. `fs.metadata.ops.gc` decides what is due."""
+"""Remove unlinked files and delete the objects of removed slices. `fs.metadata.ops.gc` decides what is due.
+
+Each batch takes three steps: ask the metaserver what is due, delete those objects from the store, and report which
+deletions succeeded. The metaserver forgets a slice only after that report, so a crash merely repeats a deletion.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ _PAUSE_PER_DELETION: Final = 2
 """The length of the pause between two slowed-down delete requests, as a multiple of the first one's duration."""
 _MAX_PAUSE_SECONDS: Final = 0.2
 _MAX_WAITING: Final = 64
+"""The most quota directories that `find_waiting` returns."""
 
 
 def find_waiting(space: SpaceReply) -> list[int]:
@@ -98,6 +103,7 @@ async def _delete_objects(
         try:
             failures |= await _delete_from_store(session, store_id, entries, is_paced)
         except CurveError as error:
+            # The version is 0 if the file system has only ever had one store.
             if not session.stores.table.version:
                 raise
             # The outage of one store must not keep the others from being cleaned up.
@@ -133,6 +139,7 @@ async def _delete_from_store(
                 await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
             await stores.delete(store_id, names)
         except CurveError:
-            await stores.get(store_id, MARKER_NAME, 0, 1)  # This raises during an outage.
+            # Reading the marker raises during an outage. Otherwise the store refuses only some objects, so find them.
+            await stores.get(store_id, MARKER_NAME, 0, 1)
             await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
     return failures

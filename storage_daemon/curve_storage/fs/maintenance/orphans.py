@@ -109,13 +109,15 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
     report = await scan.run()
     for store_id, orphans in scan.candidates.items():
         names = list(orphans)
-        for first in () if dry_run else range(0, len(names), MAX_PAGE_ITEMS):
-            await session.stores.client(store_id).delete(names[first : first + MAX_PAGE_ITEMS])
+        if not dry_run:
+            for first in range(0, len(names), MAX_PAGE_ITEMS):
+                await session.stores.client(store_id).delete(names[first : first + MAX_PAGE_ITEMS])
         report.names = [*report.names, *names][:MAX_LISTED_NAMES]
         report.objects += len(names)
         report.bytes += sum(orphans.values())
-    for partition_ino in () if dry_run else partition_inos:
-        await session.metadata.execute(partition_ino, RecordOrphanScan())
+    if not dry_run:
+        for partition_ino in partition_inos:
+            await session.metadata.execute(partition_ino, RecordOrphanScan())
     return report
 
 
@@ -141,7 +143,9 @@ class _Scan:
         self._name = session.filesystem.name
         self._partitions = [ino >> INO_BITS for ino in partition_inos]
         self._referenced = BloomFilter(filter_bytes, secrets.randbits(63))
+        """The names of the objects that slices referred to in the first reading."""
         self._listed = BloomFilter(filter_bytes, secrets.randbits(63))
+        """The store ID, size and name of each listed object."""
         self._sessions: dict[tuple[int, int], MountSession] = {}
         """The sessions that have been looked up, by (partition number, session ID)."""
         self._report = OrphanReport([])
@@ -253,11 +257,13 @@ class _Scan:
             # The name is needed in all stores, because a drain may have copied the object.
             for candidates in self.candidates.values():
                 candidates.pop(name, None)
+            # Garbage may have been deleted already, and the object of a new slice may be newer than the listing.
             if seq is None or name not in self._referenced:
                 continue
             size = file_slice.object_size(block)
             if f"{self._stores.table.resolve(objects.store)} {size} {name}" in self._listed:
                 continue
+            # The listing lacks the object or has another size. Read its last byte to be sure.
             with suppress(NotFound):
                 if await self._stores.get(objects.store, name, size - 1, 1):
                     continue

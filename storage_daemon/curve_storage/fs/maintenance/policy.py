@@ -6,6 +6,9 @@ must start at the chunk's oldest slice, because removing the hole would otherwis
 
 Rewriting a whole chunk at every 21st write would copy hundreds of times the bytes that were written. While a chunk is
 being written, a window is therefore rewritten only if the slices and hidden bytes that this removes are worth the cost.
+
+A slice is one written range of a file, and a chunk is 64 MiB of that file. Bytes of a slice are *hidden* if a newer
+slice covers them. A *hole* is a slice without data, which a truncation leaves to hide older data.
 """
 
 from __future__ import annotations
@@ -151,6 +154,7 @@ def _data_bytes(slices: Sequence[NumberedSlice]) -> int:
 
 
 def _overlay(slices: Sequence[NumberedSlice]) -> ExtentMap[NumberedSlice]:
+    """Return which slice is visible at each offset, given that newer slices cover older ones."""
     extents: ExtentMap[NumberedSlice] = ExtentMap()
     for seq, each in slices:
         extents.cover(each.offset, each.end, (seq, each))
@@ -163,20 +167,23 @@ def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: in
         return slices
     starts: list[int] = []
     ends: list[int] = []
-    total = covered = best = 0
+    total = covered = best_count = 0
     for count, (_, each) in enumerate(reversed(slices), 1):
         if each.is_hole:
             break
         # Merge the slice into the sorted, disjoint ranges that the newer slices cover.
-        first, last = bisect_left(ends, each.offset), bisect_right(starts, each.end)
-        start, end = min([each.offset, *starts[first:last]]), max([each.end, *ends[first:last]])
+        first = bisect_left(ends, each.offset)
+        last = bisect_right(starts, each.end)
+        start = min([each.offset, *starts[first:last]])
+        end = max([each.end, *ends[first:last]])
         covered += end - start - (sum(ends[first:last]) - sum(starts[first:last]))
         starts[first:last] = [start]
         ends[first:last] = [end]
         total += each.length
-        if _is_worthwhile(count - len(starts), total - covered, covered):
-            best = count
-    return slices[len(slices) - best :]
+        # A rewrite would replace these `count` slices with one for each range.
+        if _is_worthwhile(removed_slices=count - len(starts), freed_bytes=total - covered, rewritten_bytes=covered):
+            best_count = count
+    return slices[len(slices) - best_count :]
 
 
 def _is_worthwhile(removed_slices: int, freed_bytes: int, rewritten_bytes: int) -> bool:
@@ -205,6 +212,7 @@ def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> P
                 break
             for part in _adjoining_groups(group[:limit]):
                 _, first = part[0]
+                # A slice that stands alone gains nothing, unless it is a hole or must leave the metadata.
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
             # The oldest part of a group must be rewritten alone. With a sequence number from another group, the result

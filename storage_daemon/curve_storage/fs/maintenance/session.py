@@ -54,9 +54,11 @@ class MaintenanceSession:
 
     async def report_store(self, partition_ino: int) -> None:
         """Tell a partition the stores' size and free space, and that a worker is active. Raises CurveError."""
+        # Read the usage first, so that the partition can tell how much garbage was collected during the measurement.
         usage = (await self.metadata.query(partition_ino, GetSpace())).usage.total
         space = await self.stores.space()
-        await self.metadata.execute(partition_ino, ReportStore() if space is None else ReportStore(*space, usage))
+        report = ReportStore() if space is None else ReportStore(space.total, space.free, space.limit, usage)
+        await self.metadata.execute(partition_ino, report)
 
 
 @asynccontextmanager

@@ -45,20 +45,18 @@ async def move_unchanged(
     table = session.stores.table
     if table.cold is None:
         return
-    before = int((metadata.clock.wall() - table.entries[table.cold].cold_after) * 1e9)
+    changed_before = int((metadata.clock.wall() - table.entries[table.cold].cold_after) * 1e9)
 
     async def move_chunk(ino: int, index: int) -> None:
-        while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.ctime < before:
+        while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.ctime < changed_before:
             current = session.stores.table
-            plan = policy.move(
-                [
-                    (seq, each)
-                    for seq, each in chunk.slices
-                    if each.objects
-                    and current.resolve(each.objects.store) != current.cold
-                    and not (each.objects.origin and seq in chunk.shared)
-                ]
-            )
+            movable = []
+            for seq, each in chunk.slices:
+                if each.objects and current.resolve(each.objects.store) != current.cold:
+                    is_borrowed = each.objects.origin and seq in chunk.shared
+                    if not is_borrowed:
+                        movable.append((seq, each))
+            plan = policy.move(movable)
             if plan is None or not await compactor.execute(chunk, plan, cold=True):
                 return
             on_moved(plan.rewritten_bytes)
@@ -66,7 +64,7 @@ async def move_unchanged(
     after = 0
     damage = None
     while True:
-        page = await metadata.query(partition_ino, ListUnchangedFiles(before, MIN_FILE_BYTES, after))
+        page = await metadata.query(partition_ino, ListUnchangedFiles(changed_before, MIN_FILE_BYTES, after))
         note_progress()
         for ino in page.inos:
             async for index in chunk_indexes(metadata, ino):

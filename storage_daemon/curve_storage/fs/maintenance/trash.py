@@ -81,6 +81,8 @@ class _DirectoryPaths:
         self._paths = {ROOT_INO: _ROOT}
 
     async def find(self, ino: int) -> PurePosixPath:
+        """Return a directory's path. An ancestor that is no longer known gets a placeholder name."""
+        # Walk up to an ancestor whose path is known, and then down again to build and remember the paths.
         names: dict[int, bytes] = {}
         while ino not in self._paths:
             if ino not in self._locations:
@@ -97,6 +99,7 @@ class _DirectoryPaths:
         return path
 
     async def _read_siblings(self, ino: int) -> None:
+        """Record the parent and the name of a directory by listing its parent, which also records its siblings."""
         inode = (await self._metadata.query(ino, PeekInode(ino))).inode
         name = b""
         more = True
@@ -165,7 +168,12 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
             chosen[item.path] = item
         if item.entry.is_quota_dir:
             whole_quota_dirs.add(item.entry.ino)
-    ordered = {each: chosen[each] for path in chosen for each in (*reversed(path.parents), path) if each in chosen}
+    # Keep the newest items first, but put the directories above each item before it.
+    ordered: dict[PurePosixPath, TrashItem] = {}
+    for path in chosen:
+        for each in (*reversed(path.parents), path):
+            if each in chosen:
+                ordered[each] = chosen[each]
     return sorted(ordered.values(), key=lambda each: not each.entry.is_quota_dir)
 
 
@@ -285,6 +293,7 @@ async def restore(
         await _check_paths_are_free(metadata, items, source, target)
     report = RestoreReport()
     now = int(metadata.clock.wall() * 1e9)
+    # The oldest entry of a directory comes last and wins. It has the mtime from before the deletion began.
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
     directories: dict[PurePosixPath, int] = {}
@@ -300,8 +309,8 @@ async def restore(
             parent,
             os.fsencode(path.name),
             now,
-            original_mtimes.get(entry.ino),
-            parent in restored_directories,
+            mtime=original_mtimes.get(entry.ino),
+            keep_parent_mtime=parent in restored_directories,
         )
         refusal = await _restore_entry(metadata, entry, command)
         if refusal == errno.EEXIST:
@@ -322,6 +331,7 @@ async def restore(
 
 async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: RestoreTrash) -> int:
     """Send the command that restores an entry, and return its errno."""
+    # A name in the root must first be assigned to the entry's partition. EREMOTE means that this was undone.
     needs_name = entry.is_quota_dir and command.parent == ROOT_INO
     refusal = errno.EREMOTE
     try:

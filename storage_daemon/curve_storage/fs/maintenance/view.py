@@ -27,6 +27,7 @@ class View:
         self._metadata = metadata
         self._id = view_id
         self._applied: int | None = None
+        """The index in the Raft log that the view reflects, or None before the first reply."""
 
     async def open(self) -> PartitionState:
         """Create the view, and return the partition's state in it."""
@@ -44,7 +45,9 @@ class View:
             note_progress()
             yield reply.pairs
             if reply.has_more:
-                following = reply.pairs[-1][0] + b"\0"
+                # Continue with the smallest key after the last one that was returned.
+                last_key, _ = reply.pairs[-1]
+                following = last_key + b"\0"
                 ranges = [(max(start, following), end) for start, end in ranges if end > following]
             else:
                 ranges = ranges[MAX_PAGE_ITEMS:]

@@ -49,7 +49,10 @@ class _Change:
     """The inodes that a command has changed, and those of them whose cached names are no longer valid."""
 
     def __init__(self, outcome: CommandOutcome) -> None:
-        self._encoded = {int.from_bytes(k[9:]): value for k, value in outcome.changes.items() if k[8:9] == keys.INODE}
+        # A key has 8 bytes of partition prefix and the letter for its kind, followed here by the inode number.
+        self._encoded = {
+            int.from_bytes(key[9:]): value for key, value in outcome.changes.items() if key[8:9] == keys.INODE
+        }
         self.inos = self._encoded.keys()
         self.names = outcome.stale_names
 
@@ -96,6 +99,7 @@ class _Holder:
         """For each inode in `invalidations`, the number of its last invalidation."""
 
     def age(self, now: float) -> None:
+        """Drop the older generation of held inodes, and start a new one."""
         for generations in (self.attributes, self.names):
             generations[:] = set(), generations[0]
         self.quota_dirs = {quota_dir: until for quota_dir, until in self.quota_dirs.items() if now < until}
@@ -117,12 +121,14 @@ class _Holder:
         )
 
     def _may_have_leased(self, change: _Change, now: float) -> bool:
+        """Return whether the kernel may still have a changed inode from a lease that has just ended."""
         return any(
             now < self.quota_dirs.get(quota_dir, 0.0) and (ino in change.names or ino not in self.invalidated)
             for ino, quota_dir in change.quota_dirs.items()
         )
 
     def add(self, invalidation: _Invalidation) -> None:
+        """Record an invalidation that is being sent. Its inodes are tracked there from now on, instead of as held."""
         self.invalidations[invalidation.number] = invalidation
         self.unacknowledged.update(dict.fromkeys(invalidation.change.inos, invalidation.number))
         if self.quota_dirs:
@@ -186,6 +192,7 @@ class CacheHolders:
                 self._finish(self._holders[session], number, "acknowledged")
         # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
         may_be_retry = outcome.is_duplicate or not session
+        # No other mount has cached a leased inode, and a compaction changes nothing that a kernel caches.
         is_visible = bool(change.inos) and not (outcome.is_leased or isinstance(command, Compact))
         if not (is_visible or may_be_retry):
             send_reply()
@@ -219,6 +226,7 @@ class CacheHolders:
 
         `answer` is called exactly once.
         """
+        # The numbers of another leader's invalidations mean nothing here.
         received = query.number if query.term == self._term else 0
         if query.late or (received and query.unfinished):
             self._hold(session, query.late)
@@ -247,6 +255,7 @@ class CacheHolders:
                 self._finish(holder, invalidation.number, "acknowledged")
 
     def _hold(self, session: int, inos: Collection[int]) -> _Holder:
+        """Record that a mount may cache these inodes for the next HOLD_SECONDS, and return its record."""
         holder = self._holders.get(session)
         if holder is None:
             holder = self._holders[session] = _Holder()
@@ -268,7 +277,9 @@ class CacheHolders:
             del self._holders[session]
 
     def _notify(self, session: int, holder: _Holder, change: _Change, sender: int) -> _Invalidation:
-        number = self._last_number = self._last_number + 1
+        """Send a holder an invalidation, which ends by itself when the holder's cache has expired."""
+        self._last_number += 1
+        number = self._last_number
         timer = self._expire_at(holder.until, holder, number)
         invalidation = _Invalidation(number, change, sender, self._now() + MAX_WAIT_SECONDS, timer, [])
         holder.add(invalidation)

@@ -28,8 +28,11 @@ class DeferredWrites:
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
         deferred = {key: value for key, value in self._changes.items() if start <= key < end}
-        cut = any(first < end and start < last for first, last in self._ranges)
-        stored = self._kv_store.scan(start, end, MAX_INT64 if cut else limit + len(deferred), backwards=backwards)
+        has_deleted_range = any(first < end and start < last for first, last in self._ranges)
+        # Each buffered change may hide one stored key, and a deleted range any number of them, so read that many more.
+        stored = self._kv_store.scan(
+            start, end, MAX_INT64 if has_deleted_range else limit + len(deferred), backwards=backwards
+        )
         found = {key: value for key, value in stored if not _within(key, self._ranges)} | deferred
         return sorted(((key, value) for key, value in found.items() if value is not None), reverse=backwards)[:limit]
 

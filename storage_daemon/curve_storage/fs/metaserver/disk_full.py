@@ -26,26 +26,28 @@ async def watch(
 ) -> None:
     """Poll all replicas until cancelled, pausing and resuming them as their disk fills and empties."""
     paused: set[int] = set()
-    for number in itertools.count():
+    for poll in itertools.count():
         await asyncio.sleep(_INTERVAL)
-        waiting = set()
+        full = set()
         for group, machine in machines.items():
             try:
                 machine.write_deferred()
             except StoreReadOnly:
-                waiting.add(group)
+                full.add(group)
             except CurveError as error:
                 on_failed(error)
-        for group in waiting - paused:
+        for group in full - paused:
             log.error("the disk is full; pausing the replica", group=group, hint="Free space on the metaserver's disk")
-        for group in paused - waiting:
+        for group in paused - full:
             log.info("disk space is available again; resuming the replica", group=group)
-        for group in waiting | paused:
-            host.set_apply_paused(group, group in waiting)
-        for group in waiting if number % _POLLS_PER_TRANSFER == 0 else waiting - paused:
+        for group in full | paused:
+            host.set_apply_paused(group, group in full)
+        # Try to give up the leadership as soon as a replica is paused, and then repeat that from time to time.
+        is_retry_due = poll % _POLLS_PER_TRANSFER == 0
+        for group in full if is_retry_due else full - paused:
             with suppress(CurveError):
-                _transfer_leadership(host, group, number // _POLLS_PER_TRANSFER)
-        paused = waiting
+                _transfer_leadership(host, group, poll // _POLLS_PER_TRANSFER)
+        paused = full
 
 
 def _transfer_leadership(host: RaftHost, group: int, attempt: int) -> None:

@@ -53,7 +53,9 @@ class ExportViews:
             return ViewReply(refusal)
         view = self._views[query.view]
         prefix = keys.prefix(header.filesystem, header.partition)
-        own_keys = dict(view.read_ranges([(keys.APPLIED, keys.prefix_end(keys.APPLIED))], _PAGE_BYTES)[0])
+        # The applied log index lets the client check that all of its pages come from the same instant.
+        applied_pairs, _ = view.read_ranges([(keys.APPLIED, keys.prefix_end(keys.APPLIED))], _PAGE_BYTES)
+        own_keys = dict(applied_pairs)
         pairs, has_more = view.read_ranges([(prefix + start, prefix + end) for start, end in query.ranges], _PAGE_BYTES)
         return ViewReply(
             pairs=[(key[len(prefix) :], value) for key, value in pairs],

@@ -12,6 +12,7 @@ from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.wire.inventory import Inventory, InventoryRequest, PartitionInventory
 
 _END = b"\xff" * 9
+"""A key that sorts after those of all partitions."""
 
 
 async def take_inventory(machine: MetadataStateMachine, request: InventoryRequest) -> Inventory:
@@ -51,6 +52,7 @@ def iter_partitions(stored: KeyReader) -> Iterator[Partition]:
 
 def iter_prefixes(stored: KeyReader) -> Iterator[bytes]:
     """Yield the key prefix of each partition of a database in key order."""
+    # File system 0 holds the copyset's own keys.
     start = keys.prefix(1, 0)
     while first := stored.scan(start, _END, 1):
         key, _ = first[0]

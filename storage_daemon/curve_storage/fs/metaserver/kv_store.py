@@ -118,10 +118,15 @@ class KvStore:
             if first is not None:
                 cursor.seek_to_last()
             while cursor.valid():
-                found.append((cursor.key(), cursor.value()))
-                if len(found) == limit or found[-1][0] == first:
+                key = cursor.key()
+                found.append((key, cursor.value()))
+                if len(found) == limit or key == first:
                     break
-                cursor.prev() if backwards else cursor.next()
+                if backwards:
+                    cursor.prev()
+                else:
+                    cursor.next()
+            # An iterator also becomes invalid after a read error, which only this call raises.
             cursor.status()
         return found
 

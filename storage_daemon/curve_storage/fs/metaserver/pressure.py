@@ -2,6 +2,9 @@
 
 The leader of a copyset applies these rules before it proposes a command. Its followers report how full their disks are
 in the notice, a number that each of their Raft frames carries.
+
+*Pressure* is 0 until a disk is nearly full, and rises to 100 as the rest is used. A disk *lacks headroom* if it is the
+node's boot disk, and more metadata would bring the kubelet close to evicting pods.
 """
 
 from __future__ import annotations

@@ -115,6 +115,7 @@ class ReplicaSource:
         for key, value in changes.items():
             if key in self._changes:
                 self._unsent_bytes -= _size_of(key, self._changes[key])
+            # A key that has not been read yet will be sent with its page.
             if key < self._unread:
                 self._changes[key] = value
                 self._unsent_bytes += _size_of(key, value)
@@ -156,7 +157,8 @@ class ReplicaSource:
             size += len(key) + len(value or b"")
             self._unsent_bytes -= _size_of(key, value)
         if page:
-            self._unread = page[-1][0] + b"\0"
+            last_key, _ = page[-1]
+            self._unread = last_key + b"\0"
         # Only the last batch has the index, which thus shows that nothing is missing.
         batch.changes.pop(keys.APPLIED, None)
         # Waiting for an empty page could take forever, because clients may keep appending keys.
@@ -202,6 +204,7 @@ class ReplicaSink:
             raise FailedPrecondition(
                 f"Raft snapshot piece {piece.name} at offset {piece.offset} is out of order", where=str(self._path)
             )
+        # If a write below fails, this value stays, and no further piece matches it.
         self._offset = -1
         self._received += piece.data
         while (batch := self._take_batch()) is not None:

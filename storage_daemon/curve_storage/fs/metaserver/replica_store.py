@@ -29,6 +29,7 @@ from curve_storage.units import MiB
 _BASE_FILE: Final = "size-with-headroom"
 """Keeps `MetaStore._base`, so that a restart neither renews the allowance for growth nor takes it away."""
 _BASE_PRECISION: Final = 16 * MiB
+"""That file is rewritten only when the value has changed by more than this many bytes."""
 
 
 class MetadataReplicaFactory:
@@ -123,7 +124,7 @@ class MetaStore:
             message = f"free space is below {limit}; requests that add metadata are refused"
         # Round the capacity to 64 MiB, so that small fluctuations do not prevent unchanged heartbeats from being
         # skipped.
-        return DiskUsage(state, message, self.capacity >> 26 << 26, self.used)
+        return DiskUsage(state, message, self.capacity - self.capacity % (64 * MiB), self.used)
 
     async def housekeeping(self) -> None:
         self._measure()

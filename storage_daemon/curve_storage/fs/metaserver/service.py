@@ -68,6 +68,7 @@ class _Group(msgspec.Struct):
 
 def _mount_of(request: Request) -> int:
     """Return the mount that a request's token was issued for, or 0 for an administrator or a cluster without tokens."""
+    # A mount's token has its session ID in the field `epoch`.
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
 
 
@@ -102,6 +103,7 @@ class MetaService:
         return self._store.full or pressure.LACKS_HEADROOM in self._notices(group)
 
     def _notices(self, group: int) -> list[int]:
+        """Return how full the members of a group have reported their disks to be. See `pressure.notice_of`."""
         notices = self._host.notices
         return [notices.get(member, 0) for member in self._host.status(group).membership.members] if notices else []
 
@@ -122,7 +124,8 @@ class MetaService:
         if found is None or not pressure.has_neighbours(stores, header.filesystem, found.ino):
             return False
         if self._clock.monotonic() - self._warned_at > _WARNING_INTERVAL:
-            self._warned, self._warned_at = set(), self._clock.monotonic()
+            self._warned = set()
+            self._warned_at = self._clock.monotonic()
         if (header.filesystem, found.ino) not in self._warned:
             self._warned.add((header.filesystem, found.ino))
             log.warning(
@@ -151,6 +154,7 @@ class MetaService:
         return reply
 
     def _handle_command(self, request: Request) -> None:
+        """Authorize a command and propose it, unless a full disk forbids it. The reply is sent once it is applied."""
         payload = bytes(request.payload)
         command = decode_command(payload)
         sender = command.traits.sender
@@ -178,6 +182,7 @@ class MetaService:
             if when_full is WhenFull.FAIL or not is_full:
                 payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
+            # All replicas must get the same result, so the leader writes the state of the disks into the command.
             payload = encode(ExpireTrash(self._is_nearly_full(header.group)))
 
         def on_done(outcome: Any, error: CurveError | None) -> None:
@@ -190,6 +195,7 @@ class MetaService:
                 request.fail(Unavailable(f"this replica has failed: {failure.what}", todo="Retry"))
                 return
             self.answered[header.filesystem, header.partition, "command"] += 1
+            # The reply waits until the other mounts have dropped the changed inodes from their kernels' caches.
             holders.on_applied(header, command, outcome, partial(request.reply, b"", outcome.result))
 
         self._host.submit(
@@ -204,6 +210,7 @@ class MetaService:
                 f"a mount's token does not allow the query {type(query).__name__}",
                 todo="Use `curve fs dump` or `curve fs snapshot`",
             )
+        # While its Raft lease is valid, no other leader exists. Otherwise a majority must confirm the leadership first.
         if self._host.lease_valid(header.group):
             self._reply_to_query(request, header, query)
             return
@@ -267,7 +274,8 @@ class MetaService:
     def _authorize(self, request: Request, *, write: bool) -> RequestHeader:
         """Decode and validate a request's header, and check that its token allows the access."""
         header = RequestHeader._make(REQUEST_HEADER.unpack(request.meta))
-        if not header.filesystem or header.partition > MAX_INT64 >> INO_BITS or max(header[3:]) > MAX_INT64:
+        largest = max(header.session, header.generation, header.number, header.low, header.request_id)
+        if not header.filesystem or header.partition > MAX_INT64 >> INO_BITS or largest > MAX_INT64:
             raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
         if request.identity is not None:
             request.identity.check(SCOPE, header.filesystem, write=write)

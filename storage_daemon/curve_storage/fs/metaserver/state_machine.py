@@ -90,7 +90,8 @@ def execute(stored: KeyReader, header: bytes, payload: memoryview, where: str) -
             f"the Raft log contains a command that this version does not support: {error}", todo="Run a newer version"
         ) from error
     head = RequestHeader._make(REQUEST_HEADER.unpack_from(header, _ENTRY_PREFIX.size))
-    return commands.execute(stored, head, _ENTRY_PREFIX.unpack_from(header)[1], command)
+    _format, wall = _ENTRY_PREFIX.unpack_from(header)
+    return commands.execute(stored, head, wall, command)
 
 
 class MetadataStateMachine:
@@ -144,6 +145,7 @@ class MetadataStateMachine:
         try:
             stored.write(outcome.changes, outcome.ranges)
         except StoreReadOnly:
+            # The command is committed and cannot be refused. Keep its changes in memory until the disk has space.
             self._deferred = DeferredWrites(self.kv_store)
             self._deferred.write(outcome.changes, outcome.ranges)
         self.applied = index

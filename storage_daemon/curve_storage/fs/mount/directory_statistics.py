@@ -97,6 +97,7 @@ class DirectoryStatistics:
             elif directory.active_at > directory.fetched_at and now - directory.fetched_at > LABEL_TTL:
                 with suppress(CurveError, OSError):
                     async with asyncio.timeout(_QUERY_TIMEOUT):
+                        # The page starts at this directory, if it still exists, and also refreshes the following ones.
                         page = (await metadata.query(ino, ListQuotaDirectories(ino - 1))).quota_dirs
                     directory.record = None
                     directory.fetched_at = now

@@ -43,6 +43,7 @@ _DOT, _DOT_DOT = 1, 2
 _END_OF_LISTING: Final = FIRST_POSITION
 """A position that no entry follows. Listings end with the oldest entry, which has the highest position."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
+"""The bytes that an entry with a name of up to 16 bytes takes in a reply to READDIR."""
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61

@@ -101,11 +101,13 @@ class KernelCache:
         self._invalidated_at = _NEVER
         self._names: OrderedDict[NameKey, _CachedName] = OrderedDict()
         self._names_of: dict[int, set[NameKey]] = {}
+        """For each inode, its keys in `_names`."""
         self._inodes: OrderedDict[int, _SentInode] = OrderedDict()
         self._with_acl: OrderedDict[int, None] = OrderedDict()
         self._uncached_until: dict[int, float] = {}
         """For each directory, until when its names are not cached."""
         self._watch_until: dict[int, float] = {}
+        """For each partition that is being polled for invalidations, until when that must continue."""
         self._pending = PendingReplies(self._now, self._on_late)
         self._late_until: dict[int, float] = {}
         """The inodes of late replies, each with the time until which the polls ask the leader to hold it."""
@@ -129,6 +131,7 @@ class KernelCache:
         return self._invalidated_at < since and self._now() < since + CACHE_SECONDS
 
     def _timeout(self, reply: KernelReply, now: float) -> float:
+        """Return the seconds for which the kernel may cache a reply, which count from the start of its request."""
         # A reply that was in flight during an invalidation may be older than it.
         if not reply.is_cacheable or reply.since <= self._invalidated_at:
             return 0.0
@@ -147,8 +150,10 @@ class KernelCache:
                 self._names.move_to_end(key)
 
     def _track(self, ino: int, now: float) -> _SentInode:
+        """Return an inode's record, creating it if necessary, and drop the records that have been unused for long."""
         sent = self._inodes.pop(ino, None) or _SentInode()
-        sent.used_at, self._inodes[ino] = now, sent
+        sent.used_at = now
+        self._inodes[ino] = sent
         while next(iter(self._inodes.values())).used_at < now - HOLD_SECONDS:
             self._inodes.popitem(last=False)
         return sent
@@ -309,6 +314,7 @@ class KernelCache:
         only the changes of its own inodes.
         """
         now = self._invalidated_at = self._now()
+        # This process does not know what an earlier one has sent to the kernel, so wait until all of that has expired.
         if now < self._inherited_until:
             await asyncio.sleep(self._inherited_until - now)
         cached = [ino for ino in attributes if ino in self._inodes and self._now() < self._inodes[ino].until]

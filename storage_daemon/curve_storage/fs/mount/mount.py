@@ -87,6 +87,7 @@ class FilesystemMount:
         except FailedPrecondition as error:
             # The mount is not lost. Its staged writes and journals must wait for the key.
             raise Unavailable(error.what) from error
+        # Only a new mount checks the store. A restarted process must resume even while the store is unavailable.
         if not again:
             try:
                 # The other stores are verified on first use, so that their outage does not prevent a mount.

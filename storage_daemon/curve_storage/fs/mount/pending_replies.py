@@ -93,17 +93,19 @@ class PendingReplies:
             delay = min(2 * delay, CHECK_SECONDS)
 
     def _is_pending(self, reply: KernelReply) -> bool:
+        """Return whether the kernel may not have processed a reply yet. This also reports it if late, or forgets it."""
         if self._replies.get(reply.tid) is not reply:
             return False
         cpu_time = threads.cpu_time_if_runnable(reply.tid)
-        first = reply.cpu_time
+        first_cpu_time = reply.cpu_time
         # This also applies if the reply turns out to be processed, because that may have happened just now.
         if self._now() - reply.sent_at > LATE_SECONDS:
             self._on_late(reply.inos)
         needed = _CPU_SECONDS_PER_REPLY + len(reply.inos) * _CPU_SECONDS_PER_INODE
-        if cpu_time is None or (first is not None and cpu_time - first > needed):
+        # None means that the thread is not runnable: it has gone to sleep or has exited.
+        if cpu_time is None or (first_cpu_time is not None and cpu_time - first_cpu_time > needed):
             del self._replies[reply.tid]
             return False
-        if first is None:
+        if first_cpu_time is None:
             reply.cpu_time = cpu_time
         return True

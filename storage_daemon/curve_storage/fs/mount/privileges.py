@@ -28,9 +28,12 @@ async def before_setattr(filesystem: Filesystem, ino: int, valid: int, uid: int)
 
     A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for
     root and for the owner. Raises as `Filesystem`.
+
+    `valid` has a bit for each attribute that the request changes, and `uid` is the caller.
     """
     requested = valid & _KILL_SUIDGID
-    if requested or not valid & ~_NO_CHANGE:
+    sets_nothing = not valid & ~_NO_CHANGE
+    if requested or sets_nothing:
         with filesystem.using(ino) as file:
             owner = (await file.content.refresh()).uid
             if requested or uid in (0, owner):

@@ -64,12 +64,16 @@ class RecentListings:
         # Another reader's page that was requested before the first one may lack a change that has returned since.
         if listing is None or since < listing.since:
             return
-        end = listing.entries[-1][1] if listing.entries else 0
+        end = 0
+        if listing.entries:
+            _, end, _, _ = listing.entries[-1]
+        # Add the page only if it leaves no gap, and without the entries that are known already.
         if after <= end:
             added = page[bisect_right(page, end, key=_POSITION) :]
             listing.entries += added
             listing.is_complete = is_last
             self._count += len(added)
+        # Drop the oldest listings while they have expired or there are too many entries.
         while self._by_ino:
             oldest = next(iter(self._by_ino))
             if self._count <= MAX_ENTRIES and self._is_usable(self._by_ino[oldest]):

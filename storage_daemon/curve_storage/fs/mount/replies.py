@@ -22,12 +22,13 @@ ListingEntry = tuple[bytes, int, int, Inode | None]
 
 
 def _attributes(inode: Inode, links: int = 0) -> bytes:
-    atime = divmod(inode.atime, _SECOND)
-    mtime = divmod(inode.mtime, _SECOND)
-    ctime = divmod(inode.ctime, _SECOND)
+    atime_s, atime_ns = divmod(inode.atime, _SECOND)
+    mtime_s, mtime_ns = divmod(inode.mtime, _SECOND)
+    ctime_s, ctime_ns = divmod(inode.ctime, _SECOND)
+    # `st_blocks` counts units of 512 bytes. Round up to whole blocks first.
     blocks = -(-inode.allocated_bytes // BLOCK_SIZE) * (BLOCK_SIZE // 512)
     return abi.ATTR.pack(
-        inode.ino, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
+        inode.ino, inode.size, blocks, atime_s, mtime_s, ctime_s, atime_ns, mtime_ns, ctime_ns,
         inode.mode, inode.links + links, inode.uid, inode.gid, inode.device, _PREFERRED_IO_SIZE, 0,
     )  # fmt: skip
 
@@ -55,9 +56,10 @@ def listing(
     out = bytearray()
     count = 0
     for name, position, ino, inode in entries:
+        # The type of an entry is the top four bits of its mode, and a record is padded to a multiple of 8 bytes.
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
         record = abi.DIRENT.pack(ino, position, len(name), kind) + name + bytes(-len(name) % 8)
-        if len(out) + len(record) + plus * ENTRY_SIZE > limit:
+        if len(out) + len(record) + (ENTRY_SIZE if plus else 0) > limit:
             break
         if plus:
             out += _NO_ENTRY if inode is None or encode is None else encode(name, inode)
@@ -73,7 +75,8 @@ def statfs(usage: QuotaUsage, store_free: int | None) -> bytes:
     """
     room = _UNLIMITED_BYTES if store_free is None else store_free
     blocks = (usage.max_bytes or usage.bytes + room) // BLOCK_SIZE
-    free = max(0, blocks - -(-usage.bytes // BLOCK_SIZE))
+    used_blocks = -(-usage.bytes // BLOCK_SIZE)
+    free = max(0, blocks - used_blocks)
     available = free if store_free is None else min(free, store_free // BLOCK_SIZE)
     files = usage.max_files or usage.files + _UNLIMITED_FILES
     return abi.STATFS_OUT.pack(

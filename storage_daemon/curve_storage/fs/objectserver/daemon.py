@@ -86,6 +86,7 @@ class ObjectServer:
             metrics.gauge("curve_objectserver_disk_free_bytes", "Free space for objects"),
             metrics.gauge("curve_objectserver_disk_limit_bytes", "Capacity up to which the store can grow"),
         )
+        # The gauges are in the order of the fields of `StoreSpace`.
         for index, gauge in enumerate(space_gauges):
             gauge.set_function(partial(_space, backend, index))
         host, port = split_address(config.http)

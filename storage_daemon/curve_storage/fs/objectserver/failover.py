@@ -121,7 +121,9 @@ class FailoverBackend:
         self._term: _ActiveTerm | None = None
         self._takeover_task: asyncio.Task[_ActiveTerm] | None = None
         self._taking = False
+        """Whether this server is attaching the volume and opening its store."""
         self._leaving = False
+        """Whether this server is stopping, and must therefore not take the volume."""
         self._background_tasks = TaskSet()
         self._monitors: list[asyncio.Task[None]] = []
         self._mds_failing_since: float | None = None
@@ -195,6 +197,7 @@ class FailoverBackend:
             raise NotLeader(
                 "the request is addressed to a different object server", where=object_request.holder.address
             )
+        # The client is looking for a working server, and this one is cut off. Refusing makes it try another.
         if (
             object_request.suspect_holder
             and not object_request.holder
@@ -359,7 +362,8 @@ class FailoverBackend:
 
     async def close(self) -> None:
         """Stop monitoring and release the volume. Requests in progress fail."""
-        self._leaving, held = True, self.is_active
+        self._leaving = True
+        held = self.is_active
         for task in self._monitors:
             task.cancel()
         await asyncio.gather(*self._monitors, return_exceptions=True)
@@ -412,15 +416,16 @@ class FailoverBackend:
             return term
         if self._takeover_task is None or self._takeover_task.done():
             self._takeover_task = asyncio.get_running_loop().create_task(self._try_takeover(doubt, relieve))
-        search = self._takeover_task
-        await asyncio.wait([search])
-        if search.cancelled():
+        takeover = self._takeover_task
+        await asyncio.wait([takeover])
+        if takeover.cancelled():
             raise NotLeader("this object server is stopping", where=self.identity.address)
-        return search.result()
+        return takeover.result()
 
     async def _try_takeover(self, doubt: bool, relieve: ObjectServerHolder | None) -> _ActiveTerm:
         """Ask the MDS which server has the volume, and take it over unless that server is working."""
         try:
+            # Do not make the request wait for a failing MDS while another server is known to work.
             if self._mds_failing_since is not None and self._working_holder and not relieve:
                 raise _HeldByOther(self._working_holder)
             timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
@@ -431,6 +436,7 @@ class FailoverBackend:
                     todo="Detach it there, or wait until it is released",
                 )
             is_contested = other not in (self.identity, relieve)
+            # Another server keeps the volume, unless it is in doubt and does not answer a probe.
             if other is not None and is_contested and (not doubt or await self._probe(other) is not None):
                 raise _HeldByOther(other)
             if self._leaving:
@@ -471,16 +477,17 @@ class FailoverBackend:
             if other:
                 await self._release(other, _MDS_TIMEOUT)
             request = pb.AttachVolumeRequest(volume=self._volume, holder=holder_messages.encode(self.identity))
-            given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
-            volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
+            attached = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
+            volume = await BlockVolume.open(self._cluster, volume_id=attached.volume.id, epoch=attached.epoch)
             watched = WatchedVolume(volume, self._clock)
-            objects = await self._open(watched, volume.volume_id, given.epoch)
+            objects = await self._open(watched, volume.volume_id, attached.epoch)
             self._growth.on_opened(objects)
             self._term = term = _ActiveTerm(volume, objects, watched)
             self._damage = None
         except BaseException as error:
             if isinstance(error, Corruption):
-                self._damage, self._reopen_at = error, self._cluster.clock.monotonic() + _REOPEN_INTERVAL
+                self._damage = error
+                self._reopen_at = self._cluster.clock.monotonic() + _REOPEN_INTERVAL
             if volume is not None:
                 await _close(volume, None)
             raise
@@ -491,7 +498,7 @@ class FailoverBackend:
         log.info(
             "took over the object store volume",
             volume=self._volume.path,
-            epoch=given.epoch,
+            epoch=attached.epoch,
             taken_from=other.address if other else "",
             seconds=seconds,
         )

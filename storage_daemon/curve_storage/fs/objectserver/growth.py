@@ -30,7 +30,8 @@ def reachable_size(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply
     unprovisioned = max(found.left, found.left_with_offline) if with_offline else found.left
     # An over-provisioned pool promises more than its disks hold, and writes to full disks block instead of failing.
     unused = found.capacity - found.used + (found.offline if with_offline else 0)
-    return size + max(0, min(max_size - size, unprovisioned, unused)) // GiB * GiB
+    growth = max(0, min(max_size - size, unprovisioned, unused))
+    return size + growth // GiB * GiB
 
 
 def reported_limit(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply, space: StoreSpace) -> int:
@@ -47,7 +48,8 @@ def next_size(size: int, limit: int, space: StoreSpace) -> int:
     """Return the size in bytes that the volume should have: a quarter more, in whole GiB, if space is short."""
     if space.free >= space.total * GROW_BELOW_FREE:
         return size
-    return max(size, min(limit, size + -(-size // (4 * GiB)) * GiB))
+    quarter_in_gib = (size + 4 * GiB - 1) // (4 * GiB)
+    return max(size, min(limit, size + quarter_in_gib * GiB))
 
 
 class VolumeGrowth:
@@ -77,7 +79,9 @@ class VolumeGrowth:
         mds = self._cluster.mds
         now = self._cluster.clock.monotonic()
         try:
-            size, space = volume.size, await objects.usable_space()
+            size = volume.size
+            space = await objects.usable_space()
+            # Between refreshes, ask the MDS only if the volume should grow and is believed to be able to.
             if now < self._refresh_at and next_size(size, min(self._reachable, objects.growth_limit), space) == size:
                 return
             self._refresh_at = now + _REFRESH_SECONDS
@@ -90,6 +94,7 @@ class VolumeGrowth:
                 await volume.refresh()
                 self._extensions.inc()
                 log.info("extended the object store volume", volume=volume.path, size=target)
+            # Warn only when the limit has just fallen to the present size.
             elif limit == size != objects.growth_limit:
                 log.warning("the object store volume cannot grow because its pool is full", volume=volume.path)
             objects.growth_limit = limit

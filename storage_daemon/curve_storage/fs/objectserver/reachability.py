@@ -34,6 +34,7 @@ class WatchedVolume:
         self._volume = volume
         self._clock = clock
         self._pending: dict[object, tuple[float, int, int]] = {}
+        """The monotonic start time, the offset and the length of each operation in progress."""
         self._corrupt = metrics.counter(
             "curve_objectserver_corrupt_reads_total", "Reads from the volume for which no replica had intact data"
         )

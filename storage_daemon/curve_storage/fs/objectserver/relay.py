@@ -20,12 +20,14 @@ class RelayStore(ObjectServerClient):
     """
 
     def __init__(self, holder: ObjectServerHolder, filesystem: int, channels: ChannelPool) -> None:
+        # The cluster's token needs no renewal, so that callback does nothing.
         super().__init__(holder.address, filesystem, channels, lambda: asyncio.sleep(0))
         self._holder = holder
 
     async def _attempt(
         self, kind: int, object_request: protocol.ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
+        """Send a request to the holder once. Unlike the base class, this follows no redirects."""
         channel = self._channels.channel(self._address)
         meta = protocol.encode(replace(object_request, holder=self._holder))
         try:

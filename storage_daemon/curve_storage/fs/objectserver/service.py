@@ -167,14 +167,16 @@ class ObjectService:
                 f"the object server is overloaded: {self._puts} objects are waiting to be written",
                 todo="If this persists, check `curve status`",
             )
-        self._puts, self._put_bytes = self._puts + 1, self._put_bytes + size
+        self._puts += 1
+        self._put_bytes += size
         try:
             # Serialize puts of the same name. A failed put removes its file, which a concurrent retry may already have
             # acknowledged.
             async with self._put_locks.setdefault((object_request.filesystem, object_request.name), asyncio.Lock()):
                 await store.put(object_request.name, request.payload)
         finally:
-            self._puts, self._put_bytes = self._puts - 1, self._put_bytes - size
+            self._puts -= 1
+            self._put_bytes -= size
 
     async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes | memoryview:
         if object_request.name != MARKER_NAME:
@@ -226,15 +228,11 @@ async def _tickets(request: Request, object_request: ObjectRequest, store: Objec
     for name in names:
         _check_name(name)
     keyring = None if server.verifier is None else server.verifier.keyring
-    return protocol.encode(
-        [
-            [
-                ObjectPart(address, each.length, tickets.sign(each, keyring, request.identity))
-                for address, each in issued
-            ]
-            for issued in await store.issue_tickets(names, server.clock.wall() + tickets.LIFETIME)
-        ]
-    )
+    parts_by_object = [
+        [ObjectPart(address, each.length, tickets.sign(each, keyring, request.identity)) for address, each in issued]
+        for issued in await store.issue_tickets(names, server.clock.wall() + tickets.LIFETIME)
+    ]
+    return protocol.encode(parts_by_object)
 
 
 async def _list(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
@@ -260,6 +258,7 @@ async def _clear(request: Request, object_request: ObjectRequest, store: ObjectS
 
 def _session(request: Request) -> int:
     """Return the session ID of the calling mount, or 0 for an administrator or a cluster without tokens."""
+    # A mount's token has its session ID in the field `epoch`.
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
 
 

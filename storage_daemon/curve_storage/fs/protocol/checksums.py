@@ -33,6 +33,7 @@ def is_range_intact(
     If the data begins or ends within a piece, `before` and `after` must be the CRC32C of the rest of that piece.
     """
     end = start + len(data)
+    # The first `head` bytes complete the piece in which the data begins.
     head = PIECE_SIZE - start % PIECE_SIZE
     sums = [crc32c(data[:head], before, gil_release_mode=0)]
     if len(data) > head:

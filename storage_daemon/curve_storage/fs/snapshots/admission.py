@@ -1,4 +1,9 @@
-"""Refuse a snapshot or a clone of a quota directory whose snapshots would take space from other tenants."""
+"""Refuse a snapshot or a clone of a quota directory whose snapshots would take space from other tenants.
+
+Snapshots reserve no space. The bytes that only they keep, because the files have overwritten or deleted them, are
+called *held*. Three limits apply: one for the directory, one for the deleted directories of its namespace, and the room
+that is left in the object store.
+"""
 
 from __future__ import annotations
 

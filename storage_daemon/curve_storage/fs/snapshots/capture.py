@@ -160,6 +160,7 @@ class _Attempt:
         return not self._needs_freeze or state.clock < capture.frozen_until
 
     async def _store_trees(self, view: View) -> None:
+        # Pages are numbered consecutively within each partition, across all of its trees.
         page = 0
         for source in await self._list_sources(view):
             limits = QuotaUsage(max_bytes=source.usage.max_bytes, max_files=source.usage.max_files)

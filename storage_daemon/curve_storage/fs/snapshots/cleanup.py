@@ -23,6 +23,7 @@ async def run(metadata: MetadataClient) -> None:
 
 async def remove_snapshots(metadata: MetadataClient) -> None:
     """Remove the unnamed snapshots that no session uses."""
+    # Group the snapshots by the partitions that they span.
     groups: dict[tuple[int, ...], list[Snapshot]] = {}
     for snapshot in await catalog.list_all(metadata, unnamed=True):
         if not snapshot.sessions:

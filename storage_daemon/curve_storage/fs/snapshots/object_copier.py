@@ -105,6 +105,7 @@ class ObjectCopier:
         is_intact = len(data) == min(OBJECT_SIZE, source.length - start)
         # Reading has authenticated encrypted data.
         if source.objects is not None and not source.salt:
+            # The slice has a checksum of 4 bytes for each piece. Compare those from this object's first piece on.
             is_intact &= source.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
         if not is_intact:
             raise Corruption(

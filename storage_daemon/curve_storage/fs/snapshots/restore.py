@@ -56,6 +56,14 @@ class Target(NamedTuple):
     max_files: int | None = None
 
 
+class _Job(NamedTuple):
+    """One quota directory to create from a tree of a snapshot."""
+
+    target: Target
+    tree: SnapshotTree
+    origin: str
+
+
 def origin_of(kind: SourceKind, name: str, filesystem: str = "") -> str:
     """Return the string that records which backup, snapshot or quota directory a new quota directory was made from.
 
@@ -182,25 +190,27 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
 async def _restore_trees(
     source: MaintenanceSession, snapshot: Snapshot, into: MaintenanceSession, target: Target, origin: str
 ) -> list[str]:
+    """Create a quota directory for each tree of a snapshot that is not restored yet, and return their names."""
     main, *others = snapshot.trees
     if others and target != Target(target.name):
         raise InvalidArgument(
             "cannot set limits when several quota directories are restored", todo="Change their quotas afterwards"
         )
-    jobs = []
+    jobs: list[_Job] = []
     for tree in others:
         # The ID keeps a repeated clone from combining directories of two points in time.
         other = Target(f"{target.name}-{os.fsdecode(tree.name)}")
         other_origin = f"{origin}@{snapshot.id:x}"
         if not await is_restored(into, other, other_origin):
-            jobs.append((other, tree, other_origin))
+            jobs.append(_Job(other, tree, other_origin))
     # The target itself comes last, because its existence shows that everything has been restored.
-    jobs.append((target, main, origin))
+    jobs.append(_Job(target, main, origin))
     read = None if into.filesystem.id == source.filesystem.id else object_copier.reader_of(source)
-    await check_fits(into, target, [tree for _, tree, _ in jobs], copy=read is not None)
-    for each, tree, each_origin in jobs:
-        await _build(into, each, tree, catalog.read_pages(source.metadata, snapshot, tree), each_origin, read)
-    return sorted(each.name for each, _, _ in jobs)
+    await check_fits(into, target, [job.tree for job in jobs], copy=read is not None)
+    for job in jobs:
+        pages = catalog.read_pages(source.metadata, snapshot, job.tree)
+        await _build(into, job.target, job.tree, pages, job.origin, read)
+    return sorted(job.target.name for job in jobs)
 
 
 async def _build(
@@ -241,6 +251,7 @@ async def _build(
             _printable(origin),
         )
         reply = await _attach(metadata, finish)
+        # A concurrent call may have restored the same source under this name, which counts as success.
         if reply.errno != errno.EEXIST or not await is_restored(session, target, origin):
             check(reply)
     finally:

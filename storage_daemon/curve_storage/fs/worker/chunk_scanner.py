@@ -105,7 +105,9 @@ class ChunkScanner:
             finished = []
             for changed in page.chunks:
                 note_progress()
-                if (changed.quota_dir in self.urgent) == is_routine or (changed.ino, changed.chunk) in failed:
+                is_urgent = changed.quota_dir in self.urgent
+                belongs_to_scan = not is_urgent if is_routine else is_urgent
+                if not belongs_to_scan or (changed.ino, changed.chunk) in failed:
                     continue
                 try:
                     if await self._visit(changed):
@@ -166,6 +168,7 @@ class ChunkScanner:
         # The old and the new objects exist together for a while. Only an urgent compaction may use all free space.
         needed = plan.rewritten_bytes * (1 if conditions.short_of_space else 2)
         if needed > await self._compactor.free_bytes(inode.ino):
+            # Slices that are hidden completely can still be dropped, which needs no space.
             plan = policy.choose(chunk.slices, effective, max_bytes=0)
         if plan is None:
             self._leave_alone(changed, conditions, awaited_space=needed)
@@ -187,6 +190,7 @@ class ChunkScanner:
     def _leave_alone(
         self, changed: ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64, is_shared: bool = False
     ) -> None:
+        """Remember that a chunk was not compacted, so that scans skip it for now. See `_Examination`."""
         seconds = _SHARED_RECHECK_SECONDS if is_shared and conditions.short_of_space else _RECHECK_SECONDS
         examination = _Examination(changed.version, conditions, self._now() + seconds, awaited_space)
         if len(self._examined) < _MAX_EXAMINATIONS or (changed.ino, changed.chunk) in self._examined:

@@ -35,6 +35,7 @@ class Worker:
         self._tasks = TaskSet()
         self._maintainers: dict[int, asyncio.Task[None]] = {}
         self._rotations: set[str] = set()
+        """The file systems whose key rotation is being finished."""
         self._problem: str | None = "the worker has not reached the MDS yet"
 
     def readiness_problem(self) -> str | None:
@@ -70,9 +71,8 @@ class Worker:
         for filesystem_id, name in ready.items():
             if filesystem_id not in self._maintainers:
                 self._maintainers[filesystem_id] = self._tasks.spawn(self._maintain(name))
-        for name in sorted(
-            {each.name for each in listed if each.is_rotating_key and each.id in ready} - self._rotations
-        ):
+        rotating = {each.name for each in listed if each.is_rotating_key and each.id in ready}
+        for name in sorted(rotating - self._rotations):
             self._rotations.add(name)
             self._tasks.spawn(self._finish_rotation(name))
 

@@ -109,6 +109,7 @@ class Maintainer:
     async def run(self) -> None:
         """Run all tasks until cancelled. Raises CurveError when the session has been ended."""
         metadata = self._session.metadata
+        # Only the maintainer of partition 0 runs these.
         whole_filesystem: list[tuple[str, float, Callable[[], Awaitable[None]]]] = [
             ("snapshots", _POLL_INTERVAL, lambda: cleanup.remove_snapshots(metadata)),
             ("snapshots", SESSION_TTL, self._count_snapshots),
@@ -214,6 +215,7 @@ class Maintainer:
             self._urgent_scans[quota_dir] = self._tasks.spawn(self._scan_while_urgent(quota_dir))
 
     async def _measure_directories(self) -> None:
+        """Update the metrics of each quota directory, and warn about those whose writes have begun to be refused."""
         current = await quotas.list_partition(self._session.metadata, self._partition_ino)
         await metrics.record_directories(self._name, self._directories, current, self._space)
         self._directories = current

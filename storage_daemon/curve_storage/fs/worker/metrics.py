@@ -87,6 +87,7 @@ async def record_directories(
         usage = directory.usage
         removed.discard(labels)
         kept = stored.get(directory.ino) or SpaceUsage()
+        # These are in the order of _CLAIM_GAUGES.
         values = (
             *(usage.bytes, usage.max_bytes, usage.files, usage.max_files),
             *(kept.allocated_bytes(usage.files), kept.held_bytes, limit_of(usage.max_bytes, directory.labels)),

@@ -80,6 +80,7 @@ class _SingleFileVfs(apsw.VFS):
     def xOpen(self, name: object, flags: list[int]) -> Any:
         if not flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
             raise apsw.CantOpenError("only the main database file can be opened")
+        # apsw passes the requested flags and expects the granted ones in the second element.
         flags[1] = flags[0]
         return self._file
 
@@ -145,6 +146,7 @@ class Database:
         while True:
             while self._pages.is_backlogged:
                 await self._pages.sync()
+            # The backlog may have grown again while `run` loaded pages. An empty list means that `work` was skipped.
             done = await self.run(lambda: [] if self._pages.is_backlogged else [work()])
             if done:
                 return done[0]

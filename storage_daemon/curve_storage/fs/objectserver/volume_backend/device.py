@@ -67,6 +67,7 @@ class Device:
         except Corruption:
             if count == 1:
                 return memoryview(bytes(BLOCK_SIZE)), {0}
+        # Some block in the range is corrupt. Find it by reading each half separately.
         half = count // 2
         left, bad_left = await self.read_around_damage(start, half)
         right, bad_right = await self.read_around_damage(start + half, count - half)

@@ -50,7 +50,7 @@ def blocks_needed(size: int, name: str, extent_count: int) -> int:
 
 def address(entry: IndexEntry) -> int:
     """Return the address of an object's last block, in which its footer ends."""
-    return sum(entry.extents[-1]) - 1
+    return extents.end_of(entry.extents[-1]) - 1
 
 
 def append(key: bytes, data: bytes | memoryview, footer: Footer) -> bytes:
@@ -75,12 +75,15 @@ def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
     """
     if not block.endswith(MAGIC):
         return None
-    earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _TAIL_SIZE)[0])
-    first = BLOCK_SIZE - _TAIL_SIZE - _ADDRESS_SIZE * earlier
-    mac = BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
-    if first < 0 or not _is_authentic(key, at, block[first:mac], block[mac : -len(MAGIC)]):
+    description_length, _ = _SUMMARY.unpack_from(block, BLOCK_SIZE - _TAIL_SIZE)
+    earlier = _earlier_blocks(description_length)
+    addresses_start = BLOCK_SIZE - _TAIL_SIZE - _ADDRESS_SIZE * earlier
+    mac_start = BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
+    if addresses_start < 0 or not _is_authentic(
+        key, at, block[addresses_start:mac_start], block[mac_start : -len(MAGIC)]
+    ):
         return None
-    return list(struct.unpack_from(f"<{earlier}Q", block, first))
+    return list(struct.unpack_from(f"<{earlier}Q", block, addresses_start))
 
 
 def decode(blocks: bytes) -> Footer | None:
@@ -100,7 +103,10 @@ def decode(blocks: bytes) -> Footer | None:
 
 
 def _earlier_blocks(description_length: int) -> int:
-    return max(0, -(-(description_length + _TAIL_SIZE - BLOCK_SIZE) // (BLOCK_SIZE - _ADDRESS_SIZE)))
+    """Return how many blocks before the last one a footer needs. Each also costs an address in the last block."""
+    overflow = description_length + _TAIL_SIZE - BLOCK_SIZE
+    gained_per_block = BLOCK_SIZE - _ADDRESS_SIZE
+    return max(0, -(-overflow // gained_per_block))
 
 
 def _digest(description: bytes) -> bytes:

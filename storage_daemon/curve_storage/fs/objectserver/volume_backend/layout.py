@@ -60,10 +60,13 @@ class Layout:
     def home(self, page: int) -> int:
         """Return the block address at which a page of the index is stored outside the journal. Pages count from 0."""
         stripe, within = divmod(page, self.index)
-        return stripe * self.stripe + (1 if stripe else 1 + self.journal) + within
+        # The index pages follow the stripe's superblock and, in stripe 0, the journal.
+        first_page = 1 if stripe else 1 + self.journal
+        return stripe * self.stripe + first_page + within
 
     def data(self, stripe: int) -> int:
         """Return the block address at which object data begins in a stripe, one of the volume's equal sections."""
+        # In stripe 0, the backup of the superblock lies between the index pages and the data.
         return self.home(stripe * self.index) + self.index + (0 if stripe else 1)
 
     def next_data(self, end: int, size: int) -> Extent | None:
@@ -82,6 +85,7 @@ class Layout:
     def capacity(self, size: int) -> int:
         """Return the number of data blocks below the address `size`."""
         whole = size // self.stripe
+        # Each whole stripe loses its index pages and a superblock. Stripe 0 also loses the rest of the head.
         below = whole * (self.stripe - self.index - 1) - (self.head - 1) if whole else 0
         return below + max(0, size - self.data(whole))
 

@@ -7,6 +7,9 @@ one record is written at a time, so only the last one can be torn.
 
 A lap is one pass through the journal. When it is full, its pages are written to their home addresses. The superblock
 then gets a new lap ID, which invalidates all earlier records.
+
+A changed page moves through four dictionaries: it is *dirty* until a commit begins, *writing* during the commit,
+*journaled* until the lap ends, and then merely *cached*. Only a cached page may be evicted from memory.
 """
 
 from __future__ import annotations
@@ -83,7 +86,11 @@ class PageJournal:
             raise Corruption("a rebuild of the index was interrupted", where=device.where, todo=REBUILD_HINT)
         pages = cls(device, superblock)
         await pages._replay()
-        if unreadable or bytes((await device.read_around_damage(superblock.layout.backup, 1))[0]) != block:
+        copies_differ = bool(unreadable)
+        if not copies_differ:
+            backup, _ = await device.read_around_damage(superblock.layout.backup, 1)
+            copies_differ = bytes(backup) != block
+        if copies_differ:
             # Make the next change start a new lap, which rewrites both the superblock and its backup.
             pages._used = max(pages._used, pages.layout.lap)
         return pages
@@ -108,6 +115,7 @@ class PageJournal:
         journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
         while (at := self._used * BLOCK_SIZE) < len(journal):
             if self._used in unreadable:
+                # The block was a header if a trailer with this lap's ID follows, or may be hidden by more damage.
                 if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
                     raise self._damaged_journal()
                 # The first record may be longer than a lap.
@@ -116,11 +124,12 @@ class PageJournal:
                     if self._superblock.lap in bytes(journal):
                         raise self._damaged_journal()
                 return
-            checksum, lap, count, changed = _HEADER.unpack_from(journal, at)
+            checksum, lap, index_pages, changed_pages = _HEADER.unpack_from(journal, at)
             if lap != self._superblock.lap:
                 return
-            first = at + _header_blocks(changed) * BLOCK_SIZE
-            blocks = _record_blocks(changed)
+            pages_start = at + _header_blocks(changed_pages) * BLOCK_SIZE
+            blocks = _record_blocks(changed_pages)
+            # The checksum covers everything between itself and the trailer block.
             end = at + (blocks - 1) * BLOCK_SIZE
             if end > len(journal):
                 length = min(self._used + blocks, self.layout.journal)
@@ -132,9 +141,11 @@ class PageJournal:
                 # the torn one.
                 self._used = self.layout.lap
                 return
-            for n, number in enumerate(struct.unpack_from(f"<{changed}I", journal, at + _HEADER.size)):
-                self._journaled[number] = bytes(journal[first + n * BLOCK_SIZE : first + (n + 1) * BLOCK_SIZE])
-            self.count = self._journaled_count = count
+            for n, number in enumerate(struct.unpack_from(f"<{changed_pages}I", journal, at + _HEADER.size)):
+                self._journaled[number] = bytes(
+                    journal[pages_start + n * BLOCK_SIZE : pages_start + (n + 1) * BLOCK_SIZE]
+                )
+            self.count = self._journaled_count = index_pages
             self._used += blocks
 
     def _damaged_journal(self) -> Corruption:
@@ -208,7 +219,10 @@ class PageJournal:
                 failure = error
             for waiter in waiting:
                 with suppress(asyncio.InvalidStateError):
-                    waiter.set_exception(failure) if failure else waiter.set_result(None)
+                    if failure:
+                        waiter.set_exception(failure)
+                    else:
+                        waiter.set_result(None)
         self._syncing = False
 
     async def _check_not_fenced(self) -> None:
@@ -219,7 +233,10 @@ class PageJournal:
             await self._device.read(self.layout.backup, 1)
 
     async def _commit(self) -> None:
-        self._writing, self._dirty, count = self._dirty, {}, self.count
+        """Write all dirty pages as one journal record. Pages that change meanwhile go into the next one."""
+        self._writing = self._dirty
+        self._dirty = {}
+        count = self.count
         blocks = _record_blocks(len(self._writing))
         try:
             if blocks > self.layout.journal:
@@ -274,6 +291,7 @@ def _record_blocks(changed: int) -> int:
 
 
 def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
+    """Encode a journal record. `count` is the length of the index in pages. The checksum replaces the first field."""
     header = _HEADER.pack(0, lap, count, len(pages)) + struct.pack(f"<{len(pages)}I", *pages)
     rest = b"".join([header.ljust(_header_blocks(len(pages)) * BLOCK_SIZE, b"\0")[4:], *pages.values()])
     return crc32c(rest).to_bytes(4, "little") + rest + lap.ljust(BLOCK_SIZE, b"\0")

@@ -16,7 +16,7 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, slice_extents
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, end_of, slice_extents
 from curve_storage.fs.objectserver.volume_backend.footer import Footer
 from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
@@ -83,7 +83,8 @@ async def check(
 
     async def verify(namespace: int, name: str, entry: IndexEntry) -> None:
         at = footer.address(entry)
-        found = await _read_footer(device, key, at, bytes((await device.read_around_damage(at, 1))[0]))
+        last_block, _ = await device.read_around_damage(at, 1)
+        found = await _read_footer(device, key, at, bytes(last_block))
         if found is not None and (found.namespace, found.name, found.entry) != (namespace, name, entry):
             report.index_problems.append(f"the entry of {namespace}/{name} differs from the footer in its blocks")
         elif found is None or not await _is_intact(device, entry):
@@ -132,6 +133,7 @@ async def rebuild(
 
 
 async def _find_superblock(device: Device, layout: Layout) -> Superblock:
+    """Return the superblock, or else its backup, or else the first intact copy at the start of a stripe."""
     for at in (0, layout.backup, *range(layout.stripe, device.size, layout.stripe)):
         if at < device.size:
             with suppress(Corruption, FailedPrecondition):
@@ -146,13 +148,15 @@ async def _find_superblock(device: Device, layout: Layout) -> Superblock:
 async def _scan(
     device: Device, superblock: Superblock, report: Report, progress: Callable[[int], None]
 ) -> list[Footer]:
+    """Read all data blocks of the volume, and return every authentic footer, including outdated ones."""
     found: list[Footer] = []
     at = 0
     while (extent := superblock.layout.next_data(at, device.size)) is not None:
-        start = extent[0]
-        count = min(extent[1], _SCAN_BLOCKS)
+        start, length = extent
+        count = min(length, _SCAN_BLOCKS)
         data, unreadable = await device.read_around_damage(start, count)
         report.unreadable_blocks += len(unreadable)
+        # A footer ends its block with MAGIC, so the last byte rules out most blocks cheaply.
         for number, last_byte in enumerate(data[BLOCK_SIZE - 1 :: BLOCK_SIZE]):
             if last_byte == footer.MAGIC[-1]:
                 block = bytes(data[number * BLOCK_SIZE : (number + 1) * BLOCK_SIZE])
@@ -190,8 +194,10 @@ async def _select(device: Device, candidates: list[Footer], report: Report) -> l
 
 def _overlaps(taken: list[Extent], extent: Extent) -> bool:
     """Return whether `extent` overlaps any of the sorted, disjoint extents in `taken`."""
-    after = bisect_left(taken, (sum(extent), 0))
-    return after > 0 and sum(taken[after - 1]) > extent[0]
+    start, _ = extent
+    # Only the last extent that starts before the end of this one can reach into it.
+    after = bisect_left(taken, (end_of(extent), 0))
+    return after > 0 and end_of(taken[after - 1]) > start
 
 
 async def _read_footer(device: Device, key: bytes, at: int, block: bytes) -> Footer | None:

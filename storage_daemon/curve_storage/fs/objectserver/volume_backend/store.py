@@ -10,6 +10,9 @@ noticing has a stale index.
 The blocks of a removed object are discarded before they are used again. That erases its footer, so that a rebuild does
 not restore the object, revokes the tickets for it, and lets the chunkservers treat the next write as one to unwritten
 blocks.
+
+An *extent* is a run of consecutive blocks, and a *namespace* holds the objects of one file system. A *ticket* lets a
+client read an object's blocks directly from the chunkservers.
 """
 
 from __future__ import annotations
@@ -29,7 +32,14 @@ from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpac
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.database import Database
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, merge, slice_extents, subtract, whole_chunks
+from curve_storage.fs.objectserver.volume_backend.extents import (
+    Extent,
+    end_of,
+    merge,
+    slice_extents,
+    subtract,
+    whole_chunks,
+)
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
@@ -69,7 +79,10 @@ class VolumeObjectStore:
         self._layout = pages.layout
         self._database = Database(device, pages)
         self._index = Index(self._database.sql)
-        self._end = self._free = 0
+        self._end = 0
+        """The block address up to which the volume has been put into use."""
+        self._free = 0
+        """The number of free blocks below that address, according to the index."""
         self._held: dict[object, list[Extent]] = {}
         self._reading: dict[asyncio.Event, list[Extent]] = {}
         """The extents of each read in progress, with the event that is set when it ends."""
@@ -119,11 +132,14 @@ class VolumeObjectStore:
         return store
 
     async def _adopt(self, found: footer.Footer) -> None:
+        """Add an object that a rebuild has found to the index."""
+
         def add() -> None:
             self._index.add_namespace(found.namespace)
             self._index.add(found.namespace, found.name, found.entry)
 
-        end = max(sum(extent) for extent in found.entry.extents)
+        end = max(end_of(extent) for extent in found.entry.extents)
+        # Each further stripe of the volume also brings more room for the index.
         while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
             if not await self._extend():
                 break
@@ -147,7 +163,7 @@ class VolumeObjectStore:
             lambda: (index.structural_problems(), index.entries(), index.all_free())
         )
         owned = sorted(chain(free, *(entry.extents for _, _, entry in entries)))
-        if any(sum(one) > other[0] for one, other in itertools.pairwise(owned)):
+        if any(end_of(one) > next_start for one, (next_start, _) in itertools.pairwise(owned)):
             problems.append("some blocks belong to two objects, or to an object and to the free space")
         if sum(n for _, n in owned) != self._layout.capacity(self._end) or sum(n for _, n in free) != self._free:
             problems.append("objects and free space do not add up to the size of the store")
@@ -205,10 +221,12 @@ class VolumeObjectStore:
         await self._pages.sync()
 
     async def _put(self, namespace: int, name: str, data: bytes | memoryview) -> None:
+        """Write an object to free blocks, record it in the index, and erase the object that it replaces."""
         try:
             extents = await self._allocate(name, len(data))
             with self._holding(extents):
-                entry, order = IndexEntry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
+                entry = IndexEntry(len(data), crc32c(data), extents)
+                order = (self._epoch, next(self._serials))
                 # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
                 view = memoryview(data)
                 split = len(data) // MiB * MiB
@@ -227,6 +245,7 @@ class VolumeObjectStore:
                 if await self._get(namespace, name, 0, len(data) + 1) == data:
                     return await self._pages.sync()
             raise
+        # None means that the namespace is missing, so the new blocks are the unused ones. This also syncs the index.
         await self._erase(extents if replaced is None else replaced)
         if replaced is None:
             raise self._missing_namespace_error(namespace)
@@ -287,14 +306,15 @@ class VolumeObjectStore:
         for start, count in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE)):
             if not (more := self._device.issue_tickets(start, min(rest, count * BLOCK_SIZE), expires)):
                 return []
-            issued = issued + more
-            rest = rest - count * BLOCK_SIZE
+            issued += more
+            rest -= count * BLOCK_SIZE
         return issued
 
     async def _delete(self, namespace: int, names: list[str]) -> None:
         if not await self._database.run(partial(self._index.has_namespace, namespace)):
             await self._pages.sync()
             raise self._missing_namespace_error(namespace)
+        # Run once even without names, because `_erase` then confirms that this writer has not been fenced.
         for at in range(0, len(names) or 1, _DELETE_BATCH_SIZE):
             freed: list[Extent] = []
             with self._holding(freed):
@@ -317,13 +337,13 @@ class VolumeObjectStore:
         return names
 
     async def _clear(self, namespace: int) -> None:
-        def rest() -> list[str]:
+        def next_batch() -> list[str]:
             names = [name for name, _ in self._index.names(namespace, "", _DELETE_BATCH_SIZE)]
             if not names:
                 self._index.remove_namespace(namespace)
             return names
 
-        while names := await self._change(rest):
+        while names := await self._change(next_batch):
             try:
                 await self._delete(namespace, names)
             except Unavailable:
@@ -335,6 +355,7 @@ class VolumeObjectStore:
     # ---- Transactions
 
     async def _change(self, work: Callable[[], T]) -> T:
+        """Run a transaction that modifies the index, and refresh the totals that are kept in memory."""
         result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
         return result
 
@@ -394,6 +415,7 @@ class VolumeObjectStore:
                 return await attempt()
             except NoSpace:
                 async with self._extending:
+                    # Another operation may have extended the space in the meantime.
                     if self._end == end and not await self._extend():
                         raise
 
@@ -447,7 +469,7 @@ class VolumeObjectStore:
             for start, count in slice_extents(extents, written, len(data) // BLOCK_SIZE):
                 parts.append((start, data[: count * BLOCK_SIZE]))
                 data = data[count * BLOCK_SIZE :]
-                written = written + count
+                written += count
         for at in range(0, len(parts), _MAX_CONCURRENT_EXTENTS):
             await self._overwrite(
                 extents, [self._device.write(*part) for part in parts[at : at + _MAX_CONCURRENT_EXTENTS]]
@@ -461,8 +483,11 @@ class VolumeObjectStore:
         """
         if not extents:
             return await self._pages.sync()
-        self._held[key := object()] = extents = merge(extents)
+        extents = merge(extents)
+        key = object()
+        self._held[key] = extents
         await self._pages.sync()
+        # Wait for the reads that overlap these extents, because a discard would turn their data into zeros.
         for ended, reading in list(self._reading.items()):
             if list(subtract(reading, extents)) != reading:
                 await ended.wait()
