@@ -233,7 +233,9 @@ async def test_waiters_for_locks_share_a_limited_rate_of_checks(
     checks = []
     find_conflict = one.locking.find_conflict
     loop = asyncio.get_running_loop()
-    monkeypatch.setattr(one.locking, "find_conflict", lambda *given: checks.append(given) or find_conflict(*given))
+    monkeypatch.setattr(
+        one.locking, "find_conflict", lambda *given, wait: checks.append(given) or find_conflict(*given, wait=wait)
+    )
     held = FileLock(0, 1, 0, MAX_INT64, True, True)
     inodes = []
     for number in range(files + 1):
