@@ -88,6 +88,7 @@ def find_background_loops(source: str) -> Iterator[str]:
                 yield function.name
 
 
+@pytest.mark.medium
 def test_product_has_no_hand_written_background_loop() -> None:
     found = set()
     for directory in SOURCE_DIRECTORIES:

@@ -153,6 +153,7 @@ async def test_volume_list_reads_all_pages(mds: tuple[FakeMds, Path]) -> None:
     assert [request.start_after for request in fake.requests] == ["", "/b"]
 
 
+@pytest.mark.medium
 async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
     code, out, _err = await curve(config, "status")

@@ -295,6 +295,7 @@ async def test_backup_stays_while_another_content_refers_to_it() -> None:
     assert not await site.run(31)
 
 
+@pytest.mark.medium
 async def test_sweep_needs_little_memory_for_the_snapshots_of_existing_claims() -> None:
     site = Kubernetes()
     snapshot = site.objects[SNAPSHOT][site.first]
