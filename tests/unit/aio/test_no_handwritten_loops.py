@@ -10,6 +10,7 @@ import re
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -63,13 +64,19 @@ def _started_functions(module: ast.Module) -> set[str]:
     return {_called_name(start.args[0]) for start in starts if start.args}
 
 
-def _is_background_loop(loop: ast.While, *, runs_in_background: bool) -> bool:
+def _is_open_ended(node: ast.AST) -> bool:
+    """Return whether a node is a `while` loop, or a `for` loop over an iterator that never ends."""
+    return isinstance(node, ast.While) or (isinstance(node, ast.For) and _called_name(node.iter) in ("count", "cycle"))
+
+
+def _is_background_loop(loop: Any, *, runs_in_background: bool) -> bool:
     """Return whether a loop repeats work without end. One that waits for a condition or retries a request does not."""
     body = [node for statement in loop.body for node in (statement, *_own_nodes(statement))]
     pauses = any(_called_name(node) in _PAUSES for node in body)
     works = any(isinstance(node, ast.Await) and _called_name(node.value) not in _PAUSES for node in body)
     has_exit = any(isinstance(node, ast.Return | ast.Break | ast.Raise | ast.Yield) for node in body)
-    if isinstance(loop.test, ast.Constant) and not has_exit:
+    is_endless = isinstance(loop, ast.For) or isinstance(loop.test, ast.Constant)
+    if is_endless and not has_exit:
         return pauses or works
     if runs_in_background:
         return pauses and (works or len(loop.body) > 1)
@@ -83,7 +90,7 @@ def find_background_loops(source: str) -> Iterator[str]:
     for function in ast.walk(module):
         if isinstance(function, Function):
             in_background = function.name in started or bool(_BACKGROUND_NAME.fullmatch(function.name))
-            loops = [node for node in _own_nodes(function) if isinstance(node, ast.While)]
+            loops = [node for node in _own_nodes(function) if _is_open_ended(node)]
             if any(_is_background_loop(loop, runs_in_background=in_background) for loop in loops):
                 yield function.name
 
@@ -95,7 +102,7 @@ def test_product_has_no_hand_written_background_loop() -> None:
         for path in (ROOT / directory).glob("curve_*/**/*.py"):
             name = path.relative_to(ROOT / directory).as_posix()
             source = path.read_text()
-            if "while " in source and not name.startswith(NOT_DAEMONS):
+            if re.search(r"while |count\(|cycle\(", source) and not name.startswith(NOT_DAEMONS):
                 found |= {f"{name}:{function}" for function in find_background_loops(source)}
     assert not found - ALLOWED.keys(), "run these loops with curve_storage.aio.repeat"
     assert not ALLOWED.keys() - found, "remove these from ALLOWED"
@@ -108,6 +115,7 @@ def test_product_has_no_hand_written_background_loop() -> None:
         ("tidy", "while True:\n work()\n time.sleep(1)", True),
         ("tidy", "while True:\n await handle(await queue.get())", True),
         ("tidy", "while not self.closed:\n await work()\n await self.wake.wait()", True),
+        ("tidy", "for poll in itertools.count():\n work(poll)\n await sleep(1)", True),
         ("run", "while True:\n await sleep(1)\n if not await work(): return", True),
         ("started", "while self.items:\n self.check()\n await sleep(1)", True),
         ("fetch", "while True:\n if reply := await ask(): return reply\n await sleep(1)", False),

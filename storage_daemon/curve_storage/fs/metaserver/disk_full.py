@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
+from curve_storage.aio.repeat import repeat
 from curve_storage.consensus.api import Role
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, StoreReadOnly
@@ -26,8 +26,11 @@ async def watch(
 ) -> None:
     """Poll all replicas until cancelled, pausing and resuming them as their disk fills and empties."""
     paused: set[int] = set()
-    for poll in itertools.count():
-        await asyncio.sleep(_INTERVAL)
+    polls = itertools.count()
+
+    async def poll_once() -> None:
+        nonlocal paused
+        poll = next(polls)
         full = set()
         for group, machine in machines.items():
             try:
@@ -48,6 +51,8 @@ async def watch(
             with suppress(CurveError):
                 _transfer_leadership(host, group, poll // _POLLS_PER_TRANSFER)
         paused = full
+
+    await repeat("full disk check", poll_once, interval=_INTERVAL, pause_first=True, log=log)
 
 
 def _transfer_leadership(host: RaftHost, group: int, attempt: int) -> None:

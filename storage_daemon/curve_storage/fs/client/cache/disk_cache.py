@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.client.cache.encrypted_file import EncryptedCachedFile
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode
@@ -35,6 +36,8 @@ from curve_storage.fuse.ops import Buffer
 from curve_storage.system.headroom import KEEP_FREE, MIN_FREE
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
+
+_log = logs.get("fs.cache")
 
 T = TypeVar("T")
 MAX_FILES: Final = 50_000
@@ -255,15 +258,18 @@ class DiskCache:
             while await self._run_in_worker(lambda: self._scan(entries)):
                 pass
             self._is_indexed = True
-        for second in itertools.count(1):
-            if second % _KEEP_OPEN_SECONDS == 0:
+        seconds = itertools.count(1)
+
+        async def evict() -> None:
+            if next(seconds) % _KEEP_OPEN_SECONDS == 0:
                 with self._lock:
                     self._recent.clear()
             if self._sizes:
                 with suppress(OSError):
                     while not await self._run_in_worker(lambda: self._trim(0)):
-                        pass
-            await asyncio.sleep(1.0)
+                        note_progress()
+
+        await repeat("cache eviction", evict, subject=str(self._directory), interval=1.0, log=_log)
 
     def stop(self) -> None:
         """Stop all changes to the cache directory, so that the next data process can take it over."""
