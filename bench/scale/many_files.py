@@ -23,7 +23,7 @@ from pathlib import Path
 
 from bench.scale.report import Report
 from curve_storage.client.cluster import Cluster
-from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.admin import lifecycle, quotas, snapshot_list
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata import keys
@@ -114,7 +114,7 @@ async def _delete(cluster: Cluster) -> None:
     """Delete the large PVC and its snapshot, and wait until the worker has removed their metadata."""
     async with lifecycle.admin_access(cluster, _NAME) as (_, metadata):
         await catalog.delete(metadata, "first")
-        while await catalog.list_all(metadata, unnamed=True):
+        while await snapshot_list.list_all(metadata, unnamed=True):
             await asyncio.sleep(0.5)
         await quotas.delete(cluster, _NAME, "large", to_trash=False)
         while (await metadata.query(ROOT_INO, GetGcWork())).inodes_due:

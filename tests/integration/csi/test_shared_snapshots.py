@@ -11,8 +11,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_kubectl import restore
 from curve_storage.client.cluster import Cluster
-from curve_storage.fs.admin import lifecycle
-from curve_storage.fs.snapshots import catalog
+from curve_storage.fs.admin import lifecycle, snapshot_list
 from testkit.installation.install import FILES_CLASS, FILESYSTEM
 from testkit.installation.workload import claim, volume_snapshot
 from tests.integration.csi.installation import installed
@@ -26,7 +25,7 @@ def shared_claim(name: str, size: str, mode: str = "ReadWriteMany", snapshot: st
 
 async def has_snapshots(cluster: Cluster) -> bool:
     async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
-        return bool(await catalog.list_all(metadata))
+        return bool(await snapshot_list.list_all(metadata))
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import InUse
-from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas
+from curve_storage.fs.admin import fsck, lifecycle, partitions, quotas, snapshot_list
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.snapshots import capture, catalog, restore
 from curve_storage.units import KiB
@@ -57,7 +57,7 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
     async def restore_without_the_sources(cluster: Cluster) -> None:
         await delete_directories(cluster)
         async with open_session(cluster, mounted.name) as session:
-            for snapshot in await catalog.list_all(session.metadata):
+            for snapshot in await snapshot_list.list_all(session.metadata):
                 await restore.restore(session, snapshot.name, restore.Target(snapshot.name))
                 await catalog.delete(session.metadata, snapshot.name)
         assert (await fsck.run(cluster, mounted.name)).findings == []

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.fs.admin import lifecycle, paths, quotas, snapshot_list
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
@@ -117,7 +117,7 @@ class FilesAdministrator(Administrator):
 
     async def snapshots(self) -> list[str]:
         async with lifecycle.admin_access(self.connection, FILESYSTEM) as (_, metadata):
-            return [each.name for each in await catalog.list_all(metadata)]
+            return [each.name for each in await snapshot_list.list_all(metadata)]
 
     async def start_backup(self, name: str, **options: Any) -> str:
         request = backups_pb2.CreateBackupRequest(directory=f"{FILESYSTEM}/{CLAIM}", name=name, **options)

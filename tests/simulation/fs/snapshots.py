@@ -17,7 +17,7 @@ import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, Fenced
-from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.fs.admin import lifecycle, paths, quotas, snapshot_list
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
@@ -238,7 +238,7 @@ class _SnapshotTaker(ClientMachine):
 
     async def _delete_snapshots(self, cluster: Cluster) -> None:
         async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
-            for snapshot in await catalog.list_all(metadata):
+            for snapshot in await snapshot_list.list_all(metadata):
                 if snapshot.name not in self._unverified:
                     await catalog.delete(metadata, snapshot.name)
 

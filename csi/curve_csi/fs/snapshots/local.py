@@ -16,6 +16,7 @@ from curve_csi.snapshots import handles, parameters
 from curve_csi.snapshots.jobs import Jobs, Report
 from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NoSpace, NotFound
+from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.snapshots import Snapshot
@@ -77,7 +78,7 @@ class DirectorySnapshots:
             # The file system may have been deleted since it was listed.
             with suppress(NotFound):
                 async with self._backend.access(filesystem) as metadata:
-                    own = [each for each in await catalog.list_all(metadata) if CREATOR_LABEL in each.labels]
+                    own = [each for each in await snapshot_list.list_all(metadata) if CREATOR_LABEL in each.labels]
                 found += [_to_csi(SnapshotId(cluster, filesystem, each.name), each) for each in own]
         return found
 

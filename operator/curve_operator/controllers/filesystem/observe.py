@@ -36,9 +36,8 @@ from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
-from curve_storage.fs.admin import lifecycle, space
+from curve_storage.fs.admin import lifecycle, snapshot_list, space
 from curve_storage.fs.protocol.store_table import StoreTable
-from curve_storage.fs.snapshots import catalog
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
@@ -276,7 +275,7 @@ async def _check_stores(cluster: Cluster, record: FilesystemRecord, store_ids: l
 
 async def _snapshot_names(cluster: Cluster, filesystem: str) -> tuple[str, ...]:
     async with lifecycle.admin_access(cluster, filesystem) as (_, metadata):
-        return tuple(each.name for each in await catalog.list_all(metadata))
+        return tuple(each.name for each in await snapshot_list.list_all(metadata))
 
 
 def _record(item: pb.Filesystem) -> FilesystemRecord:

@@ -15,6 +15,7 @@ from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, format_timestamp, printable, show, show_rows, size, table
 from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.protocol.model import MAX_INT64
@@ -97,7 +98,7 @@ def list_(name: NameArgument, config: ConfigOption = None, output: OutputOption 
 
     async def work(cluster: Cluster) -> list[Snapshot]:
         async with admin_access(cluster, name) as (_, metadata):
-            return await catalog.list_all(metadata)
+            return await snapshot_list.list_all(metadata)
 
     rows = [_fields(each) for each in run_on_cluster(config, work)]
     show_rows(rows, _COLUMNS, output, empty="The file system has no snapshots.")

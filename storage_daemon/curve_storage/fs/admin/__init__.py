@@ -6,7 +6,7 @@ Except for `warmup`, they talk to the MDS, the metaservers and the object store 
 - `quotas`: manage quota directories. `space`: report what occupies the object store.
 - `partitions`, `referrals`: add metadata partitions, and assign the names in the root directory to them.
 - `stores`: add object stores, and start and cancel their drains.
-- `paths`: find files by their paths.
+- `paths`, `snapshot_list`: find files by their paths, and list the snapshots.
 - `dump`, `fsck`: export, import and check the metadata.
 - `eviction`, `lock_holders`: end a mount from outside, and find out which mounts hold a file's locks.
 - `warmup`: load files into the disk cache of a mount.

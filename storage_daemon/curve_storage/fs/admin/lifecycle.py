@@ -14,6 +14,7 @@ from typing import Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
+from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import marker_content
@@ -26,7 +27,6 @@ from curve_storage.fs.protocol.requests.partitions import (
     SetKeyRecord,
 )
 from curve_storage.fs.protocol.requests.quotas import SetQuota
-from curve_storage.fs.protocol.requests.snapshots import ListSnapshots
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.objectstore.location import server_of
@@ -283,8 +283,8 @@ async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_o
     """Raise InUse if the file system has a snapshot, including one that is being taken or is still being read."""
     try:
         # A snapshot that is being taken moves from the first list to the second.
-        unnamed = (await metadata.query(ROOT_INO, ListSnapshots(unnamed=True))).snapshots
-        named = (await metadata.query(ROOT_INO, ListSnapshots())).snapshots
+        unnamed = await snapshot_list.list_all(metadata, unnamed=True)
+        named = await snapshot_list.list_all(metadata)
     except (DeadlineExceeded, Unavailable) as error:
         raise Unavailable(
             f"cannot check whether the file system has snapshots: {error.what}",

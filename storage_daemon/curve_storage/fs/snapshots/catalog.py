@@ -16,7 +16,6 @@ from curve_storage.fs.protocol.requests.snapshots import (
     DeleteSnapshot,
     GetSnapshot,
     GetSnapshotPage,
-    ListSnapshots,
     PinSnapshot,
     UnpinSnapshot,
 )
@@ -28,16 +27,6 @@ _RELEASE_TIMEOUT: Final = 5.0
 async def find(metadata: MetadataClient, name: str) -> Snapshot | None:
     """Return the snapshot with this name, or None."""
     return (await metadata.query(ROOT_INO, GetSnapshot(name))).snapshot
-
-
-async def list_all(metadata: MetadataClient, *, unnamed: bool = False) -> list[Snapshot]:
-    """Return all snapshots, oldest first. With `unnamed`, return the incomplete, temporary and deleted ones instead."""
-    found: list[Snapshot] = []
-    after = b""
-    while (page := await metadata.query(ROOT_INO, ListSnapshots(after, unnamed))).snapshots:
-        found += page.snapshots
-        after = page.next_after
-    return sorted(found, key=lambda snapshot: snapshot.time)
 
 
 async def delete(metadata: MetadataClient, name: str) -> None:

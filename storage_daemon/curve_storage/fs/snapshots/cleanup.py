@@ -6,12 +6,12 @@ import errno
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.restores import AbortRestore, ListAbandonedRestores
 from curve_storage.fs.protocol.requests.snapshots import EndCapture, ForgetSnapshot
 from curve_storage.fs.protocol.snapshots import Snapshot
-from curve_storage.fs.snapshots import catalog
 
 
 async def run(metadata: MetadataClient) -> None:
@@ -25,7 +25,7 @@ async def remove_snapshots(metadata: MetadataClient) -> None:
     """Remove the unnamed snapshots that no session uses."""
     # Group the snapshots by the partitions that they span.
     groups: dict[tuple[int, ...], list[Snapshot]] = {}
-    for snapshot in await catalog.list_all(metadata, unnamed=True):
+    for snapshot in await snapshot_list.list_all(metadata, unnamed=True):
         if not snapshot.sessions:
             groups.setdefault(tuple(snapshot.partitions), []).append(snapshot)
 

@@ -13,7 +13,7 @@ from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import CurveError
-from curve_storage.fs.admin import quotas, referrals
+from curve_storage.fs.admin import quotas, referrals, snapshot_list
 from curve_storage.fs.admin.space import combine, read_partition
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.maintenance import garbage, orphans
@@ -25,7 +25,7 @@ from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.requests.space import ReportPartitions, SpaceReply
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
-from curve_storage.fs.snapshots import catalog, cleanup
+from curve_storage.fs.snapshots import cleanup
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
@@ -274,7 +274,7 @@ class Maintainer:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
 
     async def _count_snapshots(self) -> None:
-        metrics.SNAPSHOTS.labels(self._name).set(len(await catalog.list_all(self._session.metadata)))
+        metrics.SNAPSHOTS.labels(self._name).set(len(await snapshot_list.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
         await self._compactor.report_progress(self._partition_ino)

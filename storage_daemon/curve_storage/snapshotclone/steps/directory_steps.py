@@ -27,7 +27,7 @@ from curve_storage.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from curve_storage.fs.admin import quotas
+from curve_storage.fs.admin import quotas, snapshot_list
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.protocol.model import OBJECT_SIZE, ROOT_INO
@@ -223,7 +223,7 @@ async def delete_orphaned_snapshots(context: TermContext) -> None:
             continue
         try:
             async with admin_access(context.cluster, filesystem.name) as (_, metadata):
-                for snapshot in await catalog.list_all(metadata):
+                for snapshot in await snapshot_list.list_all(metadata):
                     if await context.is_orphaned(snapshot.labels):
                         await catalog.delete(metadata, snapshot.name)
         except (CurveError, OSError) as error:

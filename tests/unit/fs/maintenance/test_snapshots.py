@@ -10,6 +10,7 @@ import random
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,13 +19,14 @@ from msgspec.structs import replace
 from curve_storage.errors import (
     AlreadyExists,
     Corruption,
+    InUse,
     InvalidArgument,
     NoSpace,
     NotFound,
     OutOfRange,
     Unavailable,
 )
-from curve_storage.fs.admin import dump, paths, quotas
+from curve_storage.fs.admin import dump, lifecycle, paths, quotas, snapshot_list
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
@@ -43,6 +45,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
     AddSnapshotPage,
     BeginCapture,
     EndCapture,
+    ListSnapshots,
     QuiesceWriters,
     ReadView,
     ResumeWriters,
@@ -50,7 +53,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
 from curve_storage.fs.protocol.requests.space import GetWriteBudget, ReportStore
 from curve_storage.fs.protocol.requests.trash import PurgeTrash
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice
-from curve_storage.fs.snapshots import capture, catalog, object_copier, restore, tree_reader
+from curve_storage.fs.snapshots import capture, object_copier, restore, tree_reader
 from curve_storage.fs.snapshots.restore import Target
 from curve_storage.objectstore.api import MARKER_NAME, StoreSpace
 from curve_storage.objectstore.directory import DirectoryStore
@@ -137,7 +140,7 @@ async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(
     await trees.delete_claim("a")
     await trees.collect()
     assert (await trees.usage()).held == 3 * BLOCK + 100
-    assert await catalog.list_all(trees.session.metadata) == [snapshot]
+    assert await snapshot_list.list_all(trees.session.metadata) == [snapshot]
     assert await restore.restore(trees.session, "s", Target("b")) == ["b"]
     assert await trees.describe("b") == before and trees.worker.objects() == objects
     assert (await quotas.get(trees.metadata, "test", "b")).usage == usage == snapshot.trees[0].usage
@@ -546,3 +549,16 @@ async def test_directories_record_the_origin_that_the_csi_driver_expects(trees: 
     for kind, source in (("snapshot", "s"), ("clone", "a")):
         recorded = (await quotas.get(trees.metadata, name, kind)).origin
         assert recorded == restore.origin_of(kind, source, name) == f"{kind}:{name}/{source}"
+
+
+async def test_snapshot_that_is_being_read_prevents_deletion_also_from_a_later_page() -> None:
+    unused = SimpleNamespace(time=1, sessions=[])
+    being_read = SimpleNamespace(time=2, sessions=[7])
+    pages = {b"": ([unused], b"second"), b"second": ([being_read], b"end"), b"end": ([], b"")}
+
+    async def query(_ino: int, request: ListSnapshots) -> SimpleNamespace:
+        snapshots, next_after = pages[request.after if request.unnamed else b"end"]
+        return SimpleNamespace(snapshots=snapshots, next_after=next_after)
+
+    with pytest.raises(InUse, match="being taken or read"):
+        await lifecycle._check_no_snapshots(SimpleNamespace(query=query), "shared", leave_objects=False)
