@@ -107,6 +107,7 @@ class Driver:
             controller, background_tasks = services.controller(options, self._cluster, self._nodes)
             self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
             if self._kube is not None:
+                # With replication, a guard intercepts the calls that concern replicated PVCs.
                 kind = BlockGuard if options.kind == "block" else SharedGuard
                 guard = kind(controller, self._kube, options.replication_namespace, self._cluster, options.driver)
                 controller = cast(csi_pb2_grpc.ControllerServicer, guard)
@@ -132,8 +133,10 @@ class Driver:
 
     async def _register(self, options: Options) -> None:
         """Offer one driver to the kubelet in each registration directory."""
-        seen = str(options.kubelet / "plugins" / options.driver / "csi.sock")
-        registrations = [Registration(directory, options.driver, seen) for directory in options.registration]
+        socket_for_kubelet = str(options.kubelet / "plugins" / options.driver / "csi.sock")
+        registrations = [
+            Registration(directory, options.driver, socket_for_kubelet) for directory in options.registration
+        ]
         self._registrations += registrations
         for registration in registrations:
             await registration.open()

@@ -138,7 +138,7 @@ def parse(arguments: list[str]) -> Options:
     )
     parser.add_argument("--log-level", default="info")
     found = parser.parse_args(arguments)
-    nodes = dict((*entry.split("=", 1), "")[:2] for entry in found.node)
+    nodes = {name: zone for name, _, zone in (entry.partition("=") for entry in found.node)}
     options = Options(
         role=found.role,
         endpoint=found.endpoint,

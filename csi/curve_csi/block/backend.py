@@ -1,4 +1,8 @@
-"""The MDS calls of the block controller: create, find, attach, extend, limit, list and delete volumes."""
+"""The MDS calls of the block controller: create, find, attach, extend, limit, list and delete volumes.
+
+The MDS (metadata service) knows a volume by a number and a path, and Kubernetes by its CSI volume ID. `volume_id`
+converts between them.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +130,10 @@ class BlockBackend:
         )
 
     async def create(self, wanted: mds.CreateVolumeRequest, limit: int = 0) -> mds.Volume:
-        """Create an empty volume, or return an existing one of that name if its size, pool and other settings match."""
+        """Create an empty volume, or return an existing one of that name if its size, pool and other settings match.
+
+        `limit` is the largest size in bytes that an existing volume may have, or 0 for any.
+        """
         try:
             return (await self.client.namespace.CreateVolume(wanted, timeout=MDS_TIMEOUT)).volume
         except AlreadyExists:

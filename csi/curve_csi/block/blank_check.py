@@ -37,6 +37,7 @@ MARK_SIZE = 4 * KiB
 MARK = b"curve-csi: mkfs has begun on this volume and has not ended. Bytes of the volume then: %b\n"
 _MARK = re.compile(MARK.replace(b"%b", rb"([\d ]+)") + rb"\0*")
 
+# The positions of fields in the XFS superblock (struct xfs_dsb).
 _XFS_VERSION = slice(100, 102)
 _XFS_SECTOR = slice(102, 104)
 _XFS_IN_PROGRESS = 126
@@ -76,6 +77,7 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
     skipped = [*exclude, (FIRST_READ_SIZE, FIRST_READ_SIZE), (place, place + MARK_SIZE), (size, size)]
     if not everywhere and size > 2 * SIGNATURE_REGION_SIZE:
         skipped.append((SIGNATURE_REGION_SIZE, size - SIGNATURE_REGION_SIZE))
+    # Scan the gaps between the skipped ranges. The empty range at `size` closes the last gap.
     ranges = list[int]()
     done = 0
     for start, end in sorted(skipped):
@@ -84,6 +86,7 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
         done = max(done, end)
     if not await _are_zeros(device, ranges):
         return False
+    # The marker's block was skipped above. It must hold zeros or a marker.
     return not any(await read(device, place, MARK_SIZE)) or bool(await read_marker(device))
 
 
@@ -164,7 +167,9 @@ async def read_marker(device: str) -> list[int]:
     """
     size = size_of(device)
     found = _MARK.fullmatch(await read(device, marker_offset(size), MARK_SIZE))
-    return [then for then in map(int, found.group(1).split()) if then <= size] if found else []
+    if found is None:
+        return []
+    return [recorded for recorded in map(int, found.group(1).split()) if recorded <= size]
 
 
 async def write_marker(device: str) -> None:

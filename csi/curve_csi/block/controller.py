@@ -1,4 +1,8 @@
-"""The CSI controller service of the block driver, which manages volumes, their attachments and their snapshots."""
+"""The CSI controller service of the block driver, which manages volumes, their attachments and their snapshots.
+
+ControllerPublishVolume attaches a volume at the MDS, and passes the result to the node service in the publish context.
+That includes the volume's fencing epoch, a number by which the storage rejects the writes of earlier attachments.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +89,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         self._sources = VolumeSources(backend)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
+        # This only validates the name.
         volume_id.path_for(request.name)
         capabilities.check(request.volume_capabilities)
         class_parameters = parameters.parse(request.parameters)
@@ -138,12 +143,14 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         placement.refuse_sharing(request.volume_capabilities)
         name = wanted.pool
         node = placement.selected_node(request.accessibility_requirements, self._backend.driver)
+        # A creation that has begun must continue on its node, even if that node's pool no longer looks usable.
         has_begun = self._sources.is_copying(wanted.path)
         may_be_copying = request.HasField("volume_content_source") and not has_begun
         staged = await self._sources.find_local_copy(wanted.path) if may_be_copying else None
         with suppress(NotFound):
             existing = staged or await self._backend.get_by_path(wanted.path)
-            has_begun, node = True, split_pool_name(existing.pool)[1] or node
+            has_begun = True
+            node = split_pool_name(existing.pool)[1] or node
         if not has_begun:
             placement.require_usable(pools, name, node)
         wanted.pool = local_pool_name(name, node)
@@ -213,6 +220,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                 EPOCH: str(reply.epoch),
                 PATH: volume.path,
                 "readOnly": "true" if read_only else "false",
+                # A volume that is being restored has data in its backup, even if nothing is allocated yet.
                 WRITTEN: "true" if reply.volume.allocated or reply.volume.restore.task else "false",
                 **({SHARED: ownership} if ownership else {}),
             }
@@ -351,6 +359,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
         node = split_pool_name(volume.pool)[1]
+        # The name of a local pool includes its node, to which the volume's pods are restricted.
         pinned = [csi.Topology(segments={topology.node_key(self._backend.driver): node})] if node else []
         return csi.Volume(
             capacity_bytes=volume.size,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from typing import NamedTuple
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -21,6 +22,11 @@ _RETRY_SECONDS = 5.0
 log = logs.get("curve_csi.block.device_holder")
 
 
+class _OpenDevice(NamedTuple):
+    path: str
+    descriptor: int
+
+
 class DeviceHolder:
     """Keeps the loop devices of published raw block volumes open, so that a pod cannot unbind its device.
 
@@ -29,8 +35,7 @@ class DeviceHolder:
     """
 
     def __init__(self) -> None:
-        self._held: dict[int, tuple[str, int]] = {}
-        """The device's path and its descriptor."""
+        self._held: dict[int, _OpenDevice] = {}
         self._volumes = FairQueue()
 
     async def hold(self, volume: int, device: str) -> None:
@@ -47,17 +52,17 @@ class DeviceHolder:
                     where=device,
                     todo="The operation is retried automatically",
                 ) from error
-            self._held[volume] = device, descriptor
+            self._held[volume] = _OpenDevice(device, descriptor)
 
     async def release(self, volume: int) -> None:
         """Close a volume's device."""
         async with self._volumes.turn(volume):
             if (held := self._held.pop(volume, None)) is not None:
-                await asyncio.to_thread(os.close, held[1])
+                await asyncio.to_thread(os.close, held.descriptor)
 
     async def release_if_unpublished(self, volume: int) -> None:
         """Close a volume's device unless a pod still has it."""
-        if volume in self._held and not mounts.binds_of_device(self._held[volume][0]):
+        if volume in self._held and not mounts.binds_of_device(self._held[volume].path):
             await self.release(volume)
 
     async def resume(self, volumes: VolumeHostClient) -> None:

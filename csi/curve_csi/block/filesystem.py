@@ -87,6 +87,7 @@ async def _signature(device: str) -> dict[str, str]:
     The result is empty if there is no signature or the device is unreadable. It has no TYPE if there are several
     signatures.
     """
+    # blkid exits with 2 if it finds no signature, and with 8 if it finds several that contradict each other.
     result = await run(["blkid", "-p", "-o", "export", device], deadline=PROBE_TIMEOUT, ok=(0, 2, 8))
     properties = dict(line.split("=", 1) for line in result.out.splitlines() if "=" in line)
     return {"AMBIVALENT": "1"} if result.code == 8 else properties
@@ -173,6 +174,7 @@ def has_fast_commits(start: bytes) -> bool:
 async def _check(device: str) -> None:
     """Run e2fsck, with a full repair after an interrupted resize. Raises Corruption if manual repair is needed."""
     interrupted = await is_resize_interrupted(device)
+    # The exit codes 1 and 2 mean that e2fsck has corrected errors, and 4 that errors remain.
     how = ["-f", "-y"] if interrupted else ["-p"]
     result = await run(["e2fsck", *how, device], deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1, 2, 4, 8))
     text = (result.out + result.err).strip().splitlines()
@@ -240,6 +242,7 @@ async def grow_unmounted(device: str) -> None:
     size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
     if blocks is None or size is None:
         return
+    # There is nothing to do unless the device has room for at least one more block.
     if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
         return
     # resize2fs requires a full check immediately before an offline resize.

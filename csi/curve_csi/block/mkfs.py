@@ -48,7 +48,8 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
         if option in ("-E", "-R"):
             extended.append(value)
         else:
-            others += [option, value] if f"{option[1]}:" in _EXT4_OPTIONS else [option]
+            takes_value = f"{option[1]}:" in _EXT4_OPTIONS
+            others += [option, value] if takes_value else [option]
     # A discard would erase the marker by which an interrupted mkfs is recognized.
     return [
         "mkfs.ext4",
@@ -72,6 +73,7 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
     """
     _check_headroom(size)
     with _sparse_file(size) as image:
+        # The file has no name, so mkfs opens it through this process's descriptor.
         path = f"/proc/{os.getpid()}/fd/{image}"
         try:
             await run([*command(kind, words), path], deadline=IDLE_TIMEOUT, idle_only=True)
@@ -91,7 +93,8 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
             except OSError:
                 break
             end = os.lseek(image, start, os.SEEK_HOLE)
-            found.append((start & -4096, end + 4095 & -4096))
+            # Round outwards to multiples of 4 KiB.
+            found.append((start // 4096 * 4096, (end + 4095) // 4096 * 4096))
         return found
 
 

@@ -1,6 +1,10 @@
 """The CSI node service of the block driver: stage (attach, format, mount), publish (bind), report and resize.
 
 It keeps no state. Everything is read from mountinfo and the volume host, so the plugin can restart at any time.
+
+The volume host is the daemon on each node that serves volumes as block devices. An attachment is its record of one such
+device. An attachment is dead if its file system is broken, its process has failed, or it was fenced: the volume has got
+a newer epoch, so the storage rejects the writes of this device.
 """
 
 from __future__ import annotations
@@ -165,6 +169,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 volume=where,
                 reason=str(error),
             )
+            # A cancellation is no Exception, and must not be replaced by another error.
             if isinstance(reason, Exception):
                 raise Unavailable(
                     f"{reason} (and the volume is still attached: {error})",
@@ -180,6 +185,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         request: Staging,
         report_step: Callable[[str], None],
     ) -> None:
+        """Mount the device at the staging path unless it is already there. It is formatted or checked first."""
         attributes = request.volume_context
         read_only = request.publish_context.get("readOnly") == "true"
         kind = capabilities.filesystem(capability, parameters.filesystem_of(attributes))
@@ -322,9 +328,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         else:
             return
         for other in self._published_targets(attachment, staging, block):
-            if other != os.path.normpath(target) and not (
-                block and mounts.pod_of(other) == mounts.pod_of(target) != ""
-            ):
+            # The kubelet binds a raw block device at two paths for each pod.
+            is_same_pod = block and mounts.pod_of(other) == mounts.pod_of(target) != ""
+            if other != os.path.normpath(target) and not is_same_pod:
                 raise FailedPrecondition(
                     f"the volume is already in use by another pod, at {other}",
                     where=target,
@@ -345,14 +351,15 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return sorted(others - {os.path.normpath(staging)})
 
     async def _publish(self, source: str, target: str, block: bool, read_only: bool) -> None:
+        """Bind-mount the device or staging path `source` at `target`, replacing a mount of anything else."""
         present = mounts.mount_at(target)
         if present is not None:
             if block and mounts.is_block(target):
-                right = mounts.device_number(target) == mounts.device_number(source)
+                is_up_to_date = mounts.device_number(target) == mounts.device_number(source)
             else:
                 staged = mounts.mount_at(source)
-                right = staged is not None and staged.device == present.device
-            if right:
+                is_up_to_date = staged is not None and staged.device == present.device
+            if is_up_to_date:
                 return
             await mounts.unmount(target)
         if block:
@@ -408,6 +415,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return attachment
 
     def _check_published(self, path: str, attachment: host.Attachment) -> None:
+        """Raise NotFound unless this attachment's device or file system is mounted at `path`."""
         mount = mounts.mount_at(path)
         if mount is None:
             raise NotFound("nothing is mounted at this path", where=path, todo="Publish the volume first")

@@ -111,6 +111,7 @@ class OwnershipApi:
         claimed = _claimed_pod(token)
         if not claimed:
             raise self._invalid_token()
+        # The token has not been verified yet, so the pod that it names only selects the queue.
         caller = f"pod {claimed} at {request.remote}" if claimed in self._pods_with_devices() else ""
         if caller:
             self._listener.assign(request.transport, caller)

@@ -131,6 +131,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             todo=f"Use `pool: {split_pool_name(pool)[0]}`. Each volume is created on the node of its pod",
         )
     filesystem = filesystem_of(raw)
+    # This only validates the options.
     split_mkfs_options(own.get("mkfsOptions", ""))
     for key, value, allowed in (
         ("fsType", filesystem, ("", *FILESYSTEMS)),

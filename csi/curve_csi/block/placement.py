@@ -2,6 +2,9 @@
 
 A StorageClass names a local pool without a node. The MDS never has a replicated pool of the same name, so its list
 tells whether the class is local.
+
+A local pool keeps the only copy of each volume on the disks of one node. The MDS lists it once for each node, under a
+name that includes the node (see `model.pool_names`). A copyset is a Raft group that stores a part of a pool.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@ MAX_RECORDS = 1000
 
 
 class _Record(msgspec.Struct):
+    """The period of a volume's last complete trim, and the byte offset that an unfinished one has reached."""
+
     period: int
     offset: int = 0
 
@@ -39,6 +41,7 @@ class TrimSchedule:
 
         If there are too many records, the volumes that have been unmounted for longest are forgotten.
         """
+        # Inserting the mounted volumes again moves them to the end, so the dictionary is ordered by last use.
         for volume in sorted(mounted):
             self._records[volume] = self._records.pop(volume, _Record(self._period(volume, now)))
         for volume in list(self._records)[: -max(MAX_RECORDS, len(mounted))]:
@@ -56,5 +59,6 @@ class TrimSchedule:
         self._records[volume] = _Record(self._period(volume, now))
 
     def _period(self, volume: int, now: float) -> int:
+        """Return the number of the volume's current period. A hash of its ID spreads the volumes over the interval."""
         phase = int.from_bytes(hashlib.sha256(str(volume).encode()).digest()[:4]) / 2**32
         return int(now / self._interval + phase)

@@ -1,4 +1,9 @@
-"""The cluster operations of the file system controller, which manage quota directories."""
+"""The cluster operations of the file system controller, which manage quota directories.
+
+The volume of a shared PVC is a quota directory: a top-level directory of a Curve file system with its own limits for
+bytes and files. A manually created PersistentVolume can also name a whole file system or any directory in it. Its ID
+names no cluster, so an empty `VolumeId.cluster` marks a volume that the driver did not create.
+"""
 
 from __future__ import annotations
 
@@ -215,9 +220,9 @@ class FilesystemBackend:
                 for name, usage in (await quotas.usages(self.cluster, filesystem)).items():
                     sizes[str(VolumeId(cluster, filesystem, name))] = usage.max_bytes
         ids = sorted(csi_id for csi_id in sizes if csi_id > after)
-        return {csi_id: sizes[csi_id] for csi_id in ids[: limit or None]}, ids[limit - 1] if 0 < limit < len(
-            ids
-        ) else ""
+        page = {csi_id: sizes[csi_id] for csi_id in ids[: limit or None]}
+        has_more = 0 < limit < len(ids)
+        return page, ids[limit - 1] if has_more else ""
 
     async def ready_filesystems(self) -> list[str]:
         reply = await self.cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)

@@ -85,4 +85,7 @@ def restrictions(capability: csi.VolumeCapability, read_only: bool) -> frozenset
     `ro` applies if the mount options, the access mode or the request's readonly flag asks for it.
     """
     reader = read_only or capability.access_mode.mode in READER_MODES
-    return RESTRICTIONS.intersection(_options(capability) + ["ro"] * reader)
+    options = _options(capability)
+    if reader:
+        options.append("ro")
+    return RESTRICTIONS.intersection(options)

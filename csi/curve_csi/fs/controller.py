@@ -1,6 +1,8 @@
 """The CSI controller service of the file system driver, which manages volumes and their snapshots.
 
 It has no attach operation, because any number of nodes can mount a volume.
+
+Several methods call `FilesystemBackend.size` only because it raises NotFound for a missing volume.
 """
 
 from __future__ import annotations

@@ -19,12 +19,13 @@ _GONE = (errno.ENOENT, errno.ESTALE)
 
 
 def _mode(info: os.stat_result) -> int:
+    """Return a file's mode with read and write access for owner and group. A directory also gets search and setgid."""
     return stat.S_IMODE(info.st_mode) | (0o2770 if stat.S_ISDIR(info.st_mode) else 0o660)
 
 
 def command(root: str, group: str, *, root_only: bool) -> list[str]:
     """Return the command line of a separate process that applies a pod's fsGroup to the directory `root`."""
-    return [sys.executable, "-I", "-S", __file__, root, group, *["--root-only"] * root_only]
+    return [sys.executable, "-I", "-S", __file__, root, group, *(["--root-only"] if root_only else [])]
 
 
 def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
@@ -47,6 +48,7 @@ def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
                 os.chown(path, -1, group)
                 os.chmod(path, _mode(info))
         except OSError as error:
+            # Other pods may delete files during the walk. Only the root must exist.
             if error.errno not in _GONE or len(stack) == 1:
                 raise
         os.close(stack.pop()[0])

@@ -152,9 +152,9 @@ class MountAccessPublisher:
         # An object that has not been read may be the reason for any access.
         is_certain = self._pods.is_complete and self._volumes.is_complete
         unneeded = self._published - self._desired() if is_certain else set()
-        twice = unneeded & self._unneeded
-        self._unneeded = unneeded - twice
-        for name, nodes in _by_filesystem(twice).items():
+        unneeded_twice = unneeded & self._unneeded
+        self._unneeded = unneeded - unneeded_twice
+        for name, nodes in _by_filesystem(unneeded_twice).items():
             self._published -= {Publication(name, node) for node in nodes}
             with suppress(NotFound):
                 await self._mds.filesystems.Publish(pb.PublishRequest(name=name, remove=nodes))

@@ -45,6 +45,7 @@ def is_mount_of(mount: Mount, volume: VolumeId) -> bool:
     return (
         mount.filesystem == SHARED_TYPE
         and mount.source.startswith(f"curve:{volume.filesystem}:")
+        # The kernel appends "//deleted" if the directory has been removed.
         and mount.root.removesuffix("//deleted") == f"/{volume.directory}"
     )
 
@@ -73,6 +74,7 @@ class NodeMounts:
 
         Raises Unavailable if the volume host cannot be reached.
         """
+        # The source in the mount table is curve:FILESYSTEM:ID, with the mount's ID in hex.
         return next((each for each in await self._host.mounts() if mount.source.endswith(f":{each.id:016x}")), None)
 
     @asynccontextmanager
@@ -87,6 +89,7 @@ class NodeMounts:
                 mount = await self._mount(filesystem)
             yield mount
         finally:
+            # Subtracting a Counter also drops the key when its count reaches zero.
             self._publishing -= Counter([filesystem])
             await self.release(filesystem)
 
@@ -171,6 +174,7 @@ class NodeMounts:
                 mount = mountinfo.find_topmost(directory / _MOUNT, table)
                 used = mount is not None and any(each.device == mount.device for each in self.pod_mounts(table))
                 for name in sorted(os.listdir(directory)):
+                    # A NodePublishVolume call may have begun during an earlier await, so check again for each name.
                     if not self._publishing[filesystem] and not (used and name == _MOUNT):
                         await mounts.detach(str(directory / name))
                         mounts.remove_mount_point(str(directory / name))

@@ -15,6 +15,7 @@ from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1."
 FILESYSTEM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+# The groups are the cluster, the file system and the directory.
 _ID = re.compile(rf"(?:1\.([A-Za-z0-9_-]+))?/({FILESYSTEM.pattern})(?:/([^\0]+))?")
 _MAX_NAME_LENGTH = 42
 
@@ -32,7 +33,9 @@ class VolumeId(NamedTuple):
     directory: str
 
     def __str__(self) -> str:
-        return f"{self.cluster and VERSION + self.cluster}/{self.filesystem}{self.directory and '/' + self.directory}"
+        prefix = VERSION + self.cluster if self.cluster else ""
+        suffix = f"/{self.directory}" if self.directory else ""
+        return f"{prefix}/{self.filesystem}{suffix}"
 
     @property
     def path(self) -> str:

@@ -96,4 +96,5 @@ def cpu_ticks(pid: int) -> int:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return -1
+    # These are utime and stime, counted from the field after the command's name, which may contain spaces.
     return int(fields[11]) + int(fields[12])

@@ -57,6 +57,7 @@ async def mount_read_only(source: str, target: str, kind: str, options: Sequence
     try:
         await mount(source, target, kind, [*options, "ro"])
     except Internal as error:
+        # A trial mount without the replay shows whether the journal is the cause.
         try:
             await mount(source, target, kind, [*options, "ro", NO_REPLAY[kind]])
         except Internal:
@@ -84,14 +85,20 @@ async def bind(source: str, target: str, read_only: bool) -> None:
     # Never remove this path recursively, because that could delete the volume's files.
     intermediate = directory / "source"
     try:
-        intermediate.touch() if is_block(source) else intermediate.mkdir()
+        if is_block(source):
+            intermediate.touch()
+        else:
+            intermediate.mkdir()
         await run(["mount", "--bind", source, str(intermediate)], deadline=COMMAND_TIMEOUT)
         await run(["mount", "-o", "remount,bind,ro", str(intermediate)], deadline=COMMAND_TIMEOUT)
         await run(["mount", "--bind", str(intermediate), target], deadline=COMMAND_TIMEOUT)
     finally:
         await detach(str(intermediate))
         with suppress(OSError):
-            intermediate.rmdir() if intermediate.is_dir() else intermediate.unlink()
+            if intermediate.is_dir():
+                intermediate.rmdir()
+            else:
+                intermediate.unlink()
             directory.rmdir()
 
 

@@ -1,4 +1,7 @@
-"""The node service's gRPC client for the volume host on the same node."""
+"""The node service's gRPC client for the volume host on the same node.
+
+The volume host is the daemon that serves the node's block devices and file system mounts. It outlives this plugin.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,7 @@ class VolumeHostClient:
         return reply.attachment
 
     async def acquire(self, volume_id: int) -> None:
+        """Make this node the writer of a block volume that is shared between nodes."""
         await self._call(self._stub.Acquire, host.AcquireRequest(volume_id=volume_id), ATTACH_TIMEOUT)
 
     async def attachments(self) -> list[host.Attachment]:

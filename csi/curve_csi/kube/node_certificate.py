@@ -75,6 +75,7 @@ def is_renewal_due(cert: bytes, ca_bundle: bytes, now: datetime) -> bool:
     signing = x509.load_pem_x509_certificates(ca_bundle)[0]
     if not _is_signed_by(certificate, signing) and now >= signing.not_valid_before_utc + _CA_PROPAGATION_TIME:
         return True
+    # A certificate that is not valid yet is also renewed.
     return not start <= now < start + (end - start) * RENEW_AFTER
 
 
@@ -155,9 +156,9 @@ class NodeCertificate:
         if tls is None:
             self.problem = None
             return True
-        held, private = node_certificate.read(self._directory)
+        held, private_pem = node_certificate.read(self._directory)
         ca_bundle = read_pem(tls.ca)
-        current_problem = self._update_status(held, private, ca_bundle)
+        current_problem = self._update_status(held, private_pem, ca_bundle)
         if not current_problem and not is_renewal_due(held, ca_bundle, self._now()):
             return True
         log.info(
@@ -167,12 +168,13 @@ class NodeCertificate:
         )
         key = ec.generate_private_key(ec.SECP256R1())
         cert = await self._request_certificate(key)
-        private = key.private_bytes(
+        private_pem = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         ca_bundle = read_pem(tls.ca)
         now = self._now()
-        why = find_certificate_problem(cert, private, ca_bundle, self._node, now)
+        why = find_certificate_problem(cert, private_pem, ca_bundle, self._node, now)
+        # Never replace a working certificate with one that is not valid yet.
         if not why and not current_problem and _valid_from(held) <= now < _valid_from(cert):
             why = (
                 f"the certificate is valid only from {_valid_from(cert):%Y-%m-%d}, so the operator's clock or this "
@@ -180,8 +182,8 @@ class NodeCertificate:
             )
         if why:
             raise _SignerRefused(f"the issued certificate is unusable: {why}", where=self._signer)
-        await asyncio.to_thread(node_certificate.store, self._directory, cert, private)
-        self._update_status(cert, private, ca_bundle)
+        await asyncio.to_thread(node_certificate.store, self._directory, cert, private_pem)
+        self._update_status(cert, private_pem, ca_bundle)
         log.info("stored a new node certificate")
         if is_renewal_due(cert, ca_bundle, now):
             log.warning(

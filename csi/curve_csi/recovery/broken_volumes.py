@@ -83,10 +83,12 @@ class BrokenVolumeRecovery:
 
         known = history.pods
         history.pods = frozenset(pod.uid for pod in users)
-        if reason := pod_policy.find_restart_obstacle(users) if self._restart else "csi.nodeLoss.enabled is false":
+        reason = pod_policy.find_restart_obstacle(users) if self._restart else "csi.nodeLoss.enabled is false"
+        if reason:
             for pod in users:
                 await tell(pod, f"Delete all pods that use the volume. They are not restarted, because {reason}")
             return _RECHECK_INTERVAL
+        # All pods are new since the last look, so this is a new failure. Warn them now, and delete them later.
         if users and known.isdisjoint(history.pods):
             history.failures += 1
             delay = self._delay(volume.volume_id)
@@ -94,6 +96,7 @@ class BrokenVolumeRecovery:
                 await tell(pod, f"The pod will be restarted in about {delay:g} s")
             return delay
         for pod in users:
+            # A pod that is seen for the first time may have a working mount, so it waits for the next look.
             if pod.uid not in known:
                 continue
             if await self._objects.delete_pod(pod, force=False, disruption=(EVENT, "A volume of the pod is broken")):

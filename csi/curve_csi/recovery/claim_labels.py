@@ -50,11 +50,11 @@ def choose_labels(volumes: list[PersistentVolume], drivers: Mapping[str, str], c
         with suppress(NotFound):
             if volume.driver == drivers.get("block") and (block := block_id.parse(volume.handle)).cluster == cluster_id:
                 wanted.setdefault(block.number, labels)
-            elif volume.driver == drivers.get("fs") and (shared := fs_id.parse(volume.handle)).cluster in (
-                "",
-                cluster_id,
-            ):
-                wanted.setdefault((shared.filesystem, shared.directory), labels)
+            elif volume.driver == drivers.get("fs"):
+                shared = fs_id.parse(volume.handle)
+                # The handle of a manually created PersistentVolume names no cluster.
+                if shared.cluster in ("", cluster_id):
+                    wanted.setdefault((shared.filesystem, shared.directory), labels)
     return wanted
 
 
@@ -74,7 +74,9 @@ class ClaimLabeler:
         """Update the PVC labels of volumes and quota directories from these PersistentVolumes. Raises CurveError."""
         current = await asyncio.to_thread(choose_labels, volumes, self._drivers, await self._filesystems.cluster_id())
         # Clear only what has lost its PersistentVolume, because a new volume does not have one yet.
-        wanted = self._previous = {key: claims.labels_for("", "", "") for key in self._previous} | current
+        wanted = {key: claims.labels_for("", "", "") for key in self._previous} | current
+        # What must be cleared is remembered until a round has succeeded.
+        self._previous = wanted
         await self._label_volumes(wanted)
         failures = []
         for filesystem in sorted({key[0] for key in wanted if isinstance(key, tuple)}):

@@ -2,9 +2,15 @@
 
 The decision is based only on the MDS's state (see `pod_policy.with_dead_mounts`). Nodes are not consulted and cannot
 influence it.
+
+Fencing makes the storage reject a node's writes. It gives a block volume a new epoch, and a volume counts as unopened
+until its node has opened it in that epoch. A fenced file system mount disappears from the MDS's list. A running pod
+that uses an unopened volume, or a file system that its node no longer has mounted, therefore has a dead mount.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from curve_csi.block.controller import EPOCH
 from curve_csi.recovery import node_inventory, pod_policy
@@ -18,6 +24,24 @@ MAX_RECHECK_INTERVAL = 300.0
 """The maximum seconds between checks for dead mounts on a node with a volume that is attached but not open."""
 
 
+class _Mount(NamedTuple):
+    node: str
+    filesystem: str
+
+
+class _UnopenedVolume(NamedTuple):
+    node: str
+    volume_id: int
+    epoch: int
+
+
+class _Examination(NamedTuple):
+    """When a node is examined next, and the backoff for the examinations after that."""
+
+    time: float
+    backoff: Backoff
+
+
 class DeadMountRecovery:
     """Finds and deletes pods whose mounts no longer work.
 
@@ -29,10 +53,10 @@ class DeadMountRecovery:
         self._cluster = cluster
         self._objects = objects
         self._grace_period = grace_period
-        self._mounts: set[tuple[str, str]] = set()
-        self._unopened: set[tuple[str, int, int]] = set()
-        self._due: dict[str, tuple[float, Backoff]] = {}
-        """For each node, the time of its next examination and the backoff for the following ones."""
+        self._mounts: set[_Mount] = set()
+        self._unopened: set[_UnopenedVolume] = set()
+        self._due: dict[str, _Examination] = {}
+        """The next examination of each suspect node."""
 
     async def reconcile(self, inventory: NodeInventory) -> None:
         """Look for pods with dead mounts on the nodes where the MDS's state suggests them, and delete those pods.
@@ -42,23 +66,31 @@ class DeadMountRecovery:
         """
         now = self._cluster.clock.monotonic()
         nodes = inventory.nodes.values()
-        mounts = {(node.name, each.filesystem) for node in nodes for each in node.mounts}
-        unopened = {(node.name, each.id, each.epoch) for node in nodes for each in node.volumes if not each.opened}
-        for name in {each[0] for each in self._mounts - mounts} | {each[0] for each in unopened - self._unopened}:
+        mounts = {_Mount(node.name, each.filesystem) for node in nodes for each in node.mounts}
+        unopened = {
+            _UnopenedVolume(node.name, each.id, each.epoch)
+            for node in nodes
+            for each in node.volumes
+            if not each.opened
+        }
+        lost_a_mount = {each.node for each in self._mounts - mounts}
+        got_unopened_volume = {each.node for each in unopened - self._unopened}
+        for name in lost_a_mount | got_unopened_volume:
             soon = now + self._grace_period
-            due = min(soon, self._due[name][0]) if name in self._due else soon
-            self._due[name] = (due, Backoff(2 * self._grace_period, MAX_RECHECK_INTERVAL))
+            due = min(soon, self._due[name].time) if name in self._due else soon
+            self._due[name] = _Examination(due, Backoff(2 * self._grace_period, MAX_RECHECK_INTERVAL))
         self._mounts = mounts
         self._unopened = unopened
-        for name, (due, backoff) in sorted(self._due.items(), key=lambda each: each[1][0]):
+        for name, (due, backoff) in sorted(self._due.items(), key=lambda each: each[1].time):
             if due <= now:
-                self._due[name] = (now + backoff.next(), backoff)
+                self._due[name] = _Examination(now + backoff.next(), backoff)
                 if not await self._examine(name, inventory.cluster):
                     del self._due[name]
 
     async def _examine(self, name: str, cluster: str) -> bool:
         """Delete a node's pods with dead mounts, and return whether the node must be examined again."""
         objects = self._objects
+        # The pods are listed first. A pod that mounts its volumes after the MDS was asked would look dead.
         node_pods = await objects.pods_on(name, cluster, only_used=True)
         inventory = await node_inventory.fetch_inventory(self._cluster, node_inventory.ONLY_UNOPENED)
         node = inventory.nodes.get(name, mds.HoldingNode())
@@ -66,9 +98,10 @@ class DeadMountRecovery:
         mounted = {each.filesystem for each in node.mounts}
         # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
         # until that file system is adopted.
-        found = {each.filesystem for each in inventory.unclaimed_mounts}
+        unclaimed = {each.filesystem for each in inventory.unclaimed_mounts}
         missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted
-        doubtful = missing if "" in found else missing & found
+        # A missing mount that may be one of these is not treated as dead yet.
+        doubtful = missing if "" in unclaimed else missing & unclaimed
         refused = False
         for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | doubtful):
             if not pod.has_owner:

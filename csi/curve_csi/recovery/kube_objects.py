@@ -55,7 +55,9 @@ class KubeObjects:
         self._clock = clock
         self._name = drivers.get("block") or drivers["fs"]
         self._taint_key = f"{self._name}/fenced"
-        self._recorded_events: tuple[int, set[str]] = (0, set())
+        self._event_period = 0
+        self._recorded_events: set[str] = set()
+        """The digests of the events that were recorded in `_event_period`."""
 
     async def close(self) -> None:
         await self._kube.close()
@@ -240,9 +242,10 @@ class KubeObjects:
             subject = {"kind": subject_kind, "namespace": about.namespace, "name": about.name, "uid": about.uid}
         period = int(self._clock.wall() // _EVENT_DEDUP_SECONDS)
         digest = hashlib.sha256(f"{subject['uid']} {reason} {message} {period}".encode()).hexdigest()[:16]
-        if self._recorded_events[0] != period:
-            self._recorded_events = (period, set())
-        if digest in self._recorded_events[1]:
+        if self._event_period != period:
+            self._event_period = period
+            self._recorded_events = set()
+        if digest in self._recorded_events:
             return
         write = log.warning if kind == "Warning" else log.info
         write(message, reason=reason, kind=subject["kind"], name=subject["name"])
@@ -262,6 +265,6 @@ class KubeObjects:
             # A conflict means that another controller replica has already created the event.
             with suppress(AlreadyExists):
                 await self._kube.create(Event, event)
-            self._recorded_events[1].add(digest)
+            self._recorded_events.add(digest)
         except CurveError as error:
             log.warning("failed to record a Kubernetes event", reason=str(error))

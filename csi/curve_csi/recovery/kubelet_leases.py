@@ -46,7 +46,9 @@ class KubeletMonitor:
     def __init__(self, cooldown: float) -> None:
         self._cooldown = cooldown
         self._seen: dict[str, _LeaseObservation] = {}
-        self._now = self._last_mass_outage = float("-inf")
+        self._now = float("-inf")
+        """The time of the latest reading. All questions are answered as of that time."""
+        self._last_mass_outage = float("-inf")
 
     def observe(self, leases: Iterable[Lease], now: float) -> None:
         """Record the current state of all Leases in the namespace kube-node-lease."""
@@ -58,12 +60,13 @@ class KubeletMonitor:
             known = before.get(lease.name)
             if known is None or known.version != version:
                 duration = lease.spec.lease_duration_seconds or _DEFAULT_LEASE_SECONDS
-                known = _LeaseObservation(version, now, known is not None, duration / 2)
+                known = _LeaseObservation(version, since=now, renewed=known is not None, timeout=duration / 2)
             self._seen[lease.name] = known
         if self._too_many(sum(map(self.has_stopped, self._seen))):
             self._last_mass_outage = now
 
     def _too_many(self, stopped_count: int) -> bool:
+        """Return whether this many stopped kubelets are a mass outage: several, and at least half of all."""
         return stopped_count > 1 and 2 * stopped_count >= len(self._seen)
 
     def has_stopped(self, node: str) -> bool:

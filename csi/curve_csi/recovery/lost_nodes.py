@@ -3,6 +3,10 @@
 The MDS lists the node as the holder of its volumes until the last step, so any later check completes an interrupted
 recovery. All controller replicas run this concurrently, so that none has to wait for the lease of a leader that was on
 the lost node.
+
+To fence a node is to make the storage reject its writes, so that its pods can safely start elsewhere. The steps are:
+fence the volumes and file system mounts, taint the node, delete the pods, delete the VolumeAttachments, and release the
+mounts at the MDS. `pod_policy` decides which volumes and pods are included.
 """
 
 from __future__ import annotations
@@ -72,10 +76,12 @@ class LostNodeRecovery:
         leases = await self._objects.leases()
         now = self._cluster.clock.monotonic()
         self._kubelets.observe(leases, now)
+        # A node that has a Lease belongs to this Kubernetes cluster.
         self._known_nodes.update(filter(self._kubelets.version, inventory.nodes))
         for name in sorted(inventory.nodes, key=lambda name: self._due.get(name, 0.0)):
-            waits = name in self._tasks or now < self._due.get(name, now) or len(self._tasks) >= MAX_CONCURRENT_NODES
-            if inventory.nodes[name].silent_ms >= 1000 * self._after and not waits:
+            is_silent = inventory.nodes[name].silent_ms >= 1000 * self._after
+            is_due = name not in self._tasks and now >= self._due.get(name, now)
+            if is_silent and is_due and len(self._tasks) < MAX_CONCURRENT_NODES:
                 self._tasks[name] = asyncio.create_task(self._run_recovery(inventory, inventory.nodes[name]))
 
     def seconds_until_suspect(self, inventory: NodeInventory) -> float:
@@ -164,6 +170,7 @@ class LostNodeRecovery:
             mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved or plan.recreated:
             await objects.taint_node(name, self._kubelets.version(name))
+            # Only pods whose storage has been fenced are left in the plan.
             to_delete = [*plan.moved, *plan.recreated]
             deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in to_delete))
             plan = pod_policy.exclude_undeleted(
@@ -220,8 +227,11 @@ class LostNodeRecovery:
                 return True
             return False
 
+        # This returns a token for each mount, with which the mount is then evicted from its file system.
         tokens = await fence(mounts=[each.id for each in mounts])
         numbers = sorted(plan.volumes)
+        # Each volume is fenced in its own call, so that one failure does not hold up the others. The results are those
+        # of the volumes, followed by those of the mounts.
         failed = await asyncio.gather(
             *(fails(fence([number]), f"volume {number}") for number in numbers),
             *(fails(evict_mount(each), f"file system {each.filesystem}") for each in mounts),

@@ -24,6 +24,7 @@ class OrphanedAttachmentRecovery:
         self._driver = driver
         self._silent = silent
         self._missed: set[tuple[str, int, int]] = set()
+        """The node, volume ID and epoch of each attachment that had no VolumeAttachment in the last check."""
 
     async def reconcile(self) -> None:
         """Release the volumes that had no VolumeAttachment in two consecutive checks. Raises CurveError.
@@ -37,20 +38,24 @@ class OrphanedAttachmentRecovery:
         names = await objects.attachment_names() if ours else set()
         before = self._missed
         self._missed = set()
-        known: set[str] | None = None
+        known_handles: set[str] | None = None
         for node, volume in ours:
             handle = inventory.handle(volume)
             key = (node.name, volume.id, volume.epoch)
             if objects.attachment_name(handle, node.name) in names:
                 continue
             self._missed.add(key)
-            if key not in before or (node.silent_ms < 1000 * self._silent and await objects.node(node.name) is None):
+            if key not in before:
                 continue
-            known = await objects.handles() if known is None else known
-            if handle not in known:
+            # A node that sends heartbeats but is unknown here belongs to another Kubernetes cluster.
+            if node.silent_ms < 1000 * self._silent and await objects.node(node.name) is None:
+                continue
+            known_handles = await objects.handles() if known_handles is None else known_handles
+            if handle not in known_handles:
                 continue
             if any(volume.id in pod.volumes for pod in await objects.pods_on(node.name, inventory.cluster)):
                 continue
+            # Look once more, because a VolumeAttachment may have been created since they were listed.
             if await objects.attachment(handle, node.name) is None:
                 request = mds.ReleaseVolumeRequest(
                     volume=mds.VolumeRef(id=volume.id), holder=holder_messages.for_node(node.name)

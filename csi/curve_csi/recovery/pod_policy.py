@@ -1,4 +1,8 @@
-"""Decide what happens to the pods of a lost node, a dead mount or a broken volume. This module performs no I/O."""
+"""Decide what happens to the pods of a lost node, a dead mount or a broken volume. This module performs no I/O.
+
+A pod can leave a lost node only after all its volumes have been fenced, which means that the storage rejects that
+node's writes. Otherwise the old pod and its replacement could both write.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +80,7 @@ def summarize_pod(
     block_volumes: set[int] = set()
     filesystems: set[str] = set()
     pools: set[str] = set()
+    # These are the volumes that Curve cannot fence.
     foreign = [each.name for each in pod.spec.volumes if not (each.has_claim or each.is_node_local)]
     # A replacement pod gets new ephemeral volumes, so a local one does not tie it to the node.
     ephemeral = {pod.claim_name_of(each) for each in pod.spec.volumes if each.ephemeral is not None}
@@ -144,17 +149,19 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
     system too.
     """
     reasons = {pod: pod.stay_reason for pod in pods if pod.stay_reason}
+    # A pod that stays keeps its block volumes, so every other pod that uses one of them must stay too. Repeat until
+    # that adds no pod.
     while True:
-        kept = {number for pod in reasons for number in pod.volumes}
-        tied = [pod for pod in pods if pod not in reasons and pod.volumes & kept]
+        kept_volumes = {number for pod in reasons for number in pod.volumes}
+        tied = [pod for pod in pods if pod not in reasons and pod.volumes & kept_volumes]
         if not tied:
             break
         reasons |= dict.fromkeys(tied, "the pod shares a volume with a pod that cannot be moved")
     moved = tuple(pod for pod in pods if pod not in reasons)
     unneeded = set(filesystems) - {name for pod in reasons for name in pod.filesystems}
     fenced = frozenset(unneeded | {name for pod in moved for name in pod.filesystems if name in filesystems})
-    renewed = tuple(pod for pod in reasons if pod.filesystems & fenced and pod.has_owner and not pod.terminating)
-    return Plan(frozenset(volumes) - kept, fenced, moved, renewed, tuple(reasons.items()))
+    recreated = tuple(pod for pod in reasons if pod.filesystems & fenced and pod.has_owner and not pod.terminating)
+    return Plan(frozenset(volumes) - kept_volumes, fenced, moved, recreated, tuple(reasons.items()))
 
 
 def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:

@@ -46,6 +46,7 @@ class RestoreEvents:
             elif volume in claims:
                 message = f"The volume is usable, and {percent}% of its data has been restored from the backup"
                 await record(claims[volume], "CurveRestoring", message, "Normal")
+        # A volume that is no longer listed has finished its restore, or has been deleted.
         for volume in sorted(self._percents.keys() - restores.keys()):
             with suppress(NotFound):
                 request = mds.GetVolumeRequest(volume=mds.VolumeRef(id=volume))

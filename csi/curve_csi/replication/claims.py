@@ -1,6 +1,18 @@
 """Decide which data belongs to which PVC of a replication. This performs no I/O.
 
-docs/reference/conditions.md describes the states of a PVC.
+A replication copies the PVCs of a namespace from one site, the primary, to another, the standby. A promotion makes a
+site the primary, and a demotion makes it a standby. A block PVC travels as a series of points (snapshots of all volumes
+at one instant) into a replica volume. A shared PVC travels as backups, of which the demotion makes a final one. "The
+service" is the snapshotclone service, which moves the data. A site is serving while it is the primary and is not being
+demoted.
+
+The aim is that no PVC silently gets an empty or outdated volume in place of its data. A user can exempt a PVC from that
+with an annotation. Each PVC has one of these states: Bound (it has the replicated data), Reserved (the data waits for
+it), Releasing (it was deleted, but it or its PersistentVolume still exists), Missing (it waits, but there is no data),
+Conflict (it has other data, or cannot use the replicated data) and Unsupported (it cannot be replicated).
+
+In the functions below, `entry` is the status that is being built for a PVC, `before` is the site's status from the
+previous round, and `last` is the PVC's entry in it.
 """
 
 from __future__ import annotations
@@ -106,6 +118,10 @@ def is_exempt(claim: PersistentVolumeClaim) -> bool:
 
 
 def _has_waited(claim: PersistentVolumeClaim) -> bool:
+    """Return whether the driver has marked this PVC as waiting for replicated data.
+
+    The mark is the PVC's UID, so it does not apply to a copy of the manifest.
+    """
     return claim.metadata.annotations.get(AWAITS_DATA) == claim.uid
 
 
@@ -135,7 +151,8 @@ def choose_source(
             continue
         entry = next((each for each in (drill.claims if drill else status.claims) if each.name == name), None)
         # Git or Velero may have copied the exemption from the primary, so it cannot discard a standby's data.
-        if is_exempt(claim) and (drill or status.is_serving or not (entry and (entry.volume or entry.shared))):
+        has_data = entry is not None and bool(entry.volume or entry.shared)
+        if is_exempt(claim) and (drill or status.is_serving or not has_data):
             continue
         if not drill and not status.is_serving and (entry or is_selected(spec, claim)):
             # The service may have data for a new resource, and a demotion may still be refused.
@@ -247,11 +264,9 @@ def check_volume_mode(claim: PersistentVolumeClaim, manifest: str) -> str:
     With the wrong mode, a node might format a volume that holds raw data.
     """
     mode = claim.spec.volume_mode
-    return (
-        f"its volumeMode is {mode}, unlike at the primary"
-        if manifest and f'"volumeMode":"{mode}"' not in manifest
-        else ""
-    )
+    if manifest and f'"volumeMode":"{mode}"' not in manifest:
+        return f"its volumeMode is {mode}, unlike at the primary"
+    return ""
 
 
 def assess_claims(
@@ -303,6 +318,7 @@ def _has_wrong_volume(entry: ClaimStatus, observed: Observed, before: SiteStatus
         # The point that completes a promotion may bring another volume.
         return before.role == "Standby" and bool(entry.volume or entry.shared) and not _is_source(entry, observed)
     # Without the admission policy, Kubernetes binds a PVC to any available PersistentVolume of its class.
+    # The provisioner names a PersistentVolume after the UID of the PVC for which it was created.
     is_restored = not entry.volume and entry.bound_to.endswith(observed.claims[entry.name].uid)
     return not is_restored and not _is_source(entry, observed)
 
@@ -323,15 +339,20 @@ def _is_source(entry: ClaimStatus, observed: Observed) -> bool:
 def _assess_unbound(
     entry: ClaimStatus, observed: Observed, before: SiteStatus, last: ClaimStatus | None, *, is_primary: bool
 ) -> ClaimStatus | None:
+    """Return the state of a PVC that is unbound or does not exist, or None if it is no part of the replication."""
     # Only a PVC that is deleted while this site serves it takes its data out of the replication.
     is_serving = is_primary and (before.is_serving or not before.role)
     claim = observed.claims.get(entry.name)
     replica = observed.replicas.get(entry.name)
+    # The replication has no data for this name.
     if replica is None and entry.shared is None:
         if (path := observed.retained.get(entry.name)) and not (claim and is_exempt(claim)):
             note = f"it has left the replication, and {path} is its last copy. For an empty volume, {_OPT_OUT}"
             return _with_state(entry, "Missing", note if claim else "")
-        if claim is None or is_exempt(claim) or (is_primary and before.role != "Standby" and not _has_waited(claim)):
+        if claim is None or is_exempt(claim):
+            return None
+        # A new PVC at an established primary gets an ordinary volume.
+        if is_primary and before.role != "Standby" and not _has_waited(claim):
             return None
         return _with_state(entry, "Missing", f"no data has arrived for it. For an empty volume, {_OPT_OUT}")
     if replica and (volume := replica.persistent_volume):
@@ -340,6 +361,7 @@ def _assess_unbound(
         # Otherwise the provisioner has just created the PersistentVolume, and the PVC is about to be bound.
         if volume.status.phase in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
+    # A shared PVC that this site was serving has been deleted here.
     if _is_own(entry, observed.cluster) and is_serving and before.role and (last is None or last.state == "Bound"):
         return None
     if claim and is_exempt(claim) and not is_serving:
@@ -352,6 +374,7 @@ def _assess_unbound(
 def _check_pending(
     claim: PersistentVolumeClaim, entry: ClaimStatus, replica: Replica | None, observed: Observed
 ) -> str:
+    """Return why an unbound PVC, as it is specified, could not receive its replicated data, or ""."""
     name = claim.spec.storage_class_name or ""
     is_local = replica is not None and is_local_pool(replica.pool)
     if problem := check_class(name, "block" if replica else "fs", observed, may_be_local=is_local):
@@ -385,6 +408,7 @@ def _compare_with_source(entry: ClaimStatus, observed: Observed) -> ClaimStatus 
 
 
 def _assess_bound_at_primary(entry: ClaimStatus, observed: Observed, last: ClaimStatus | None) -> ClaimStatus | None:
+    """Return the entry that makes a bound PVC's volume the source of its data, or None to leave the PVC out."""
     claim = observed.claims[entry.name]
     portable = json.loads(labels_of(claim)[MANIFEST_LABEL])
     portable["size"] = claim.spec.resources.requests.storage
@@ -393,6 +417,7 @@ def _assess_bound_at_primary(entry: ClaimStatus, observed: Observed, last: Claim
     if volume := observed.find_block_volume(entry.name):
         return bound.model_copy(update={"volume": volume})
     if path := observed.find_directory(entry.name):
+        # The backup from which the volume was restored stands in for it until it has a backup of its own.
         origin = last.backup if last and last.state == "Reserved" and not is_exempt(claim) else ""
         if entry.shared and _is_source(entry, observed):
             origin = entry.shared.origin

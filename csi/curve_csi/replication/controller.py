@@ -1,4 +1,8 @@
-"""Reconcile the CurveReplications of one namespace, in whichever replica of the CSI controller is elected."""
+"""Reconcile the CurveReplications of one namespace, in whichever replica of the CSI controller is elected.
+
+A CurveReplication describes this site's side of the replication of a namespace's PVCs. Its status holds the latest
+request (a promotion, a demotion or a failover drill), and `reconcile` carries that out.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,11 @@ _POLL_SECONDS = 1.0
 """The time between two lists of the resources while a request is running."""
 _IDLE_POLL_SECONDS = 3.0
 _RECONCILE_SECONDS = 10.0
+"""The time between two reconciliations of a resource that has no recent request or change."""
 _WATCHED_SECONDS = 60.0
+"""How long after the start of a request its resource is reconciled in every round."""
 _SWEEP_SECONDS = 300.0
+"""The time between two searches for what deleted resources and ended drills have left."""
 _READY = metrics.gauge(
     "curve_csi_replication_ready", "1 if a CurveReplication is Ready, and otherwise 0", ("replication",)
 )
@@ -59,10 +66,12 @@ class ReplicationController:
         self._namespace = namespace
         self._drivers = drivers
         self._installation = ""
+        """The UID of the driver's namespace, which marks what this installation of the driver has created."""
         self._workers: dict[str, _Worker] = {}
         self._is_busy = False
         self._next_sweep = 0.0
         self._owners: set[str] = set()
+        """The UIDs of the resources and drills of the last round. A sweep follows as soon as one disappears."""
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile CurveReplications while elected, until cancelled."""
@@ -107,7 +116,8 @@ class ReplicationController:
         # The sweep runs between rounds, so that no clone can be newer than the status that it sees.
         owners = {*statuses, *(drill.uid for each in statuses.values() for drill in each.drills)}
         if now >= self._next_sweep or self._owners - owners:
-            self._next_sweep = now + (_SWEEP_SECONDS if await _attempt(self._sweep(found)) else 6 * _RECONCILE_SECONDS)
+            has_swept = await _attempt(self._sweep(found))
+            self._next_sweep = now + (_SWEEP_SECONDS if has_swept else 6 * _RECONCILE_SECONDS)
         self._owners = owners
         self._workers = {
             uid: self._workers.get(uid)

@@ -1,4 +1,7 @@
-"""Clone a point for the PVCs of another namespace, and remove what a deleted namespace leaves.
+"""Run failover drills, which let an application start on copies of a standby's data in another namespace.
+
+A drill clones the newest point: the snapshots of all replicated block volumes that the primary took at one instant.
+Shared PVCs are restored from their backups. The drill ends when its namespace is deleted.
 
 A clone waits in `DIRECTORY` until its PVC takes it over. From then on, it is deleted with that PVC.
 """
@@ -99,7 +102,8 @@ class Drills:
         # Only a volume that this cluster has provisioned for this PVC is a copy that nobody needs afterwards.
         handle = volume.handle
         is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim.uid)
-        if claims.is_exempt(claim) or not (handle == entry.volume if entry.volume else is_restored):
+        has_drill_data = handle == entry.volume if entry.volume else is_restored
+        if claims.is_exempt(claim) or not has_drill_data:
             return entry.model_copy(update={"message": f"it is bound to {name}, which does not have the drill's data"})
         changes = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
         await self._kube.patch(PersistentVolume, name, "", changes, version=volume.metadata.resource_version)
@@ -111,6 +115,7 @@ class Drills:
         Clones of other installations of the driver are left alone.
         """
         statuses = [claims.status_of(each) for each in replications]
+        # A drill that is starting may have clones that its status does not list yet.
         if any(each.request and each.request.action == "Drill" and each.request.is_running for each in statuses):
             return
         entries = [each for status in statuses for drill in status.drills for each in drill.claims]

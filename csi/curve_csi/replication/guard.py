@@ -1,4 +1,9 @@
-"""Wrap a driver's controller service, so that PVCs get their replicated data and cannot harm a standby's volumes."""
+"""Wrap a driver's controller service, so that PVCs get their replicated data and cannot harm a standby's volumes.
+
+A replication copies PVCs from a primary site to a standby site. At the standby, CreateVolume fails for a replicated
+PVC, which therefore stays Pending. After the site is promoted, the same call returns the replicated data. Calls that a
+guard does not define go to the wrapped service unchanged.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Reconcile one CurveReplication: observe this site, update the snapshotclone service, and write the status."""
+"""Reconcile one CurveReplication: observe this site, update the snapshotclone service, and write the status.
+
+The snapshotclone service moves the data between the primary site and the standby. In this module, `site` is the
+service's record of the replication, and `before` is the status that the previous round wrote. A request is a promotion,
+a demotion or a failover drill that a user has put into that status. `claims` decides the state of each PVC, and
+`requests` the next step of a request.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +85,8 @@ class Reconciler:
             status, problem = await self._reconcile(resource, before, namespaces)
         # The role, the phase and the PVCs stay as they were last known, because the guard acts on them.
         except CurveError as error:
-            status, problem = before.model_copy(update={"message": ""}), str(error)
+            status = before.model_copy(update={"message": ""})
+            problem = str(error)
             if (request := before.request) and request.is_running:
                 started = request.started or int(self._clock.wall())
                 status = _with_request(status, request, message=problem, started=started)
@@ -90,6 +97,7 @@ class Reconciler:
     async def _reconcile(
         self, resource: CurveReplication, before: SiteStatus, namespaces: Collection[str]
     ) -> tuple[SiteStatus, str]:
+        """Return the new status, and the problem that makes the replication not ready, or ""."""
         spec = resource.settings
         site = await self._get_or_create(resource, before)
         observed = await self._observe(spec, site, before)
@@ -125,9 +133,12 @@ class Reconciler:
             except (InvalidArgument, FailedPrecondition, PoolFull) as error:
                 status = _with_request(status, request, state="Failed", message=str(error))
         is_seeding = site.role == pb.ROLE_STANDBY and site.phase == pb.PHASE_SEEDING
-        return status, problem or requests.describe_problems(status.claims, *(["Conflict"] if is_seeding else []))
+        # Until the first copy has arrived, it is normal for a PVC to lack its data.
+        reported_states = ["Conflict"] if is_seeding else []
+        return status, problem or requests.describe_problems(status.claims, *reported_states)
 
     async def _get_or_create(self, resource: CurveReplication, before: SiteStatus) -> pb.Replication:
+        """Return the service's replication for a resource, and create it if there is none."""
         name = resource.name
         spec = resource.settings
         try:
@@ -143,6 +154,7 @@ class Reconciler:
         return site
 
     async def _observe(self, spec: ReplicationSpec, site: pb.Replication, before: SiteStatus) -> Observed:
+        """Read this site's PVCs, replicated volumes and StorageClasses."""
         kube = self._kube
         cluster = await self._backend.cluster_id()
         found = await self._list_by_name(PersistentVolumeClaim, spec.claims.namespace)
@@ -234,7 +246,9 @@ class Reconciler:
 
     async def _protect_claims(self, status: SiteStatus, observed: Observed) -> None:
         """At a standby, mark the PVCs that wait, and free the volumes of deleted PVCs for their successors."""
-        for entry in status.claims if status.role == "Standby" else ():
+        if status.role != "Standby":
+            return
+        for entry in status.claims:
             claim = observed.claims.get(entry.name)
             if claim and not entry.bound_to:
                 await resources.mark_waiting(self._kube, claim)
@@ -245,6 +259,7 @@ class Reconciler:
                 await self._kube.delete(PersistentVolume, volume.name, uid=volume.uid)
 
     def _standby_spec(self, spec: ReplicationSpec, observed: Observed) -> pb.StandbySpec:
+        """Return the owner, labels and pool of the volumes that this site creates as a standby."""
         labels = {
             CREATOR_LABEL: self._backend.driver,
             resources.INSTALLATION_LABEL: self._installation,
@@ -290,7 +305,9 @@ class Reconciler:
                 status = status.model_copy(update={"drills": [*status.drills, drill]})
             return _with_request(status, request, state="Done", message="")
         if request.action == "Demote":
+            # Shared PVCs travel as backups, so the role changes only after each has a complete one.
             shared = [each.name for each in status.claims if each.shared and observed.find_directory(each.name)]
+            # If the other site has taken over, the backups only preserve the abandoned files.
             is_final = not request.force and site.peer_role != pb.ROLE_PRIMARY
             backups = {
                 name: await self._back_up(namespace, name, request, observed, is_final=is_final) for name in shared
@@ -343,6 +360,7 @@ class Reconciler:
         is_failing = status.phase in ("Failing", "Superseded")
         message = (status.message if is_failing else "") or problem or status.message
         ready = "False" if problem or is_failing else "True"
+        # The condition keeps its transition time unless its status changes.
         since = (each.last_transition_time for each in resource.conditions if each.status == ready)
         common = {"observedGeneration": resource.metadata.generation, "message": message[:_MAX_MESSAGE_LENGTH]}
         condition = {

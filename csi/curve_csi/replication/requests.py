@@ -1,4 +1,12 @@
-"""Decide the next step of a promotion, a demotion or a drill. This performs no I/O."""
+"""Decide the next step of a promotion, a demotion or a drill. This performs no I/O.
+
+A replication copies PVCs from a primary site to a standby, as a series of points: snapshots of all block volumes at one
+instant. A planned move demotes the primary, which sends a final point, and then promotes the standby. A forced
+promotion does not wait for that, and leaves the old primary superseded. A drill tests a failover on clones.
+
+A request goes from New through Preparing (its preconditions are checked) and Applied (the snapshotclone service is
+changing the role) to Done or Failed. `site` is that service's record of the replication.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +36,10 @@ def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     """Return whether a requested promotion or demotion has been delayed for so long that it must no longer begin."""
     if request.action not in ROLES or request.backups:
         return False
-    # The service may have accepted a call whose reply was lost.
+    # The service may have accepted a call whose reply was lost. It changes its force token when it uses it.
     is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
-    return 0 < request.started < now - EXPIRY_SECONDS and not (request.state == "Preparing" and is_accepted)
+    is_overdue = 0 < request.started < now - EXPIRY_SECONDS
+    return is_overdue and not (request.state == "Preparing" and is_accepted)
 
 
 def decide(
@@ -70,7 +79,9 @@ def decide(
     else:
         step = "act"
         reason = ""
-    return "fail" if step == "wait" and now - request.started > WAIT_SECONDS else step, reason
+    if step == "wait" and now - request.started > WAIT_SECONDS:
+        return "fail", reason
+    return step, reason
 
 
 def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[ClaimStatus]) -> tuple[Step, str]:

@@ -35,7 +35,9 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     ) -> csi.GetPluginCapabilitiesResponse:
         service = csi.PluginCapability.Service
         expansion = csi.PluginCapability.VolumeExpansion
-        kinds = [service.CONTROLLER_SERVICE] + [service.VOLUME_ACCESSIBILITY_CONSTRAINTS] * self._topology
+        kinds = [service.CONTROLLER_SERVICE]
+        if self._topology:
+            kinds.append(service.VOLUME_ACCESSIBILITY_CONSTRAINTS)
         if self._snapshots:
             kinds += [service.GROUP_CONTROLLER_SERVICE, service.SNAPSHOT_METADATA_SERVICE]
         return csi.GetPluginCapabilitiesResponse(

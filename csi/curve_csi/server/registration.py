@@ -106,7 +106,8 @@ class Registration:
                     log.warning("the kubelet has not accepted the driver; registering it again")
                     await self.close()
                     await self.open()
-                before, registered = registered, await get_topology()
+                before = registered
+                registered = await get_topology()
                 if before is not None and registered != before:
                     log.info(
                         "node topology changed; registering the driver again", before=dict(before), now=dict(registered)

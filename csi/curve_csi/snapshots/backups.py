@@ -1,4 +1,8 @@
-"""The calls to the snapshotclone service for snapshots of the type `backup`."""
+"""The calls to the snapshotclone service for snapshots of the type `backup`.
+
+A backup is a copy of a snapshot in an object store. The snapshotclone service takes the snapshot, uploads it, and
+describes the result in an index object. `sn`, the number of that snapshot, is 0 until it has been taken.
+"""
 
 from __future__ import annotations
 

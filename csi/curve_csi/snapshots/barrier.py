@@ -30,7 +30,11 @@ Take = Callable[[Mapping[str, str]], Awaitable[None]]
 
 @dataclass
 class _Set:
-    """The requests of one set so far. `arrived` and `requested` are the times of its last new and its last request."""
+    """The requests of one set so far.
+
+    `members` has the CSI ID of the volume for each snapshot's name. `arrived` is when the latest member joined, and
+    `requested` is when any member last repeated its request. `taking` is set once the snapshots are being taken.
+    """
 
     members: dict[str, str] = field(default_factory=dict)
     arrived: float = 0.0

@@ -33,18 +33,18 @@ class ClusterHealth:
 
     def __init__(self, status: mds.StatusReply) -> None:
         local_pools = {each.id: each.name for each in status.pools if is_local_pool(each.name)}
+        # Each problem is kept with the local pool that it concerns, or "", and the volumes that it lists.
         self._reasons = [(each, local_pools.get(each.pool_id, ""), set(each.volume_ids)) for each in status.reasons]
 
     def condition_of(self, volume: mds.Volume) -> Condition:
         """Return the health of a block volume. A cluster problem that lists specific volumes affects only those."""
         own_pool = volume.pool if is_local_pool(volume.pool) else ""
-        return _summarize(
-            [
-                reason
-                for reason, local_pool, volumes in self._reasons
-                if (volume.id in volumes if volumes else local_pool == own_pool) or reason.code in NOT_EVALUATED
-            ]
-        )
+        relevant = []
+        for reason, local_pool, volumes in self._reasons:
+            is_affected = volume.id in volumes if volumes else local_pool == own_pool
+            if is_affected or reason.code in NOT_EVALUATED:
+                relevant.append(reason)
+        return _summarize(relevant)
 
     def condition_of_filesystems(self) -> Condition:
         return _summarize([reason for reason, local_pool, _ in self._reasons if not local_pool])

@@ -61,7 +61,10 @@ class SnapshotMetadataService(csi_pb2_grpc.SnapshotMetadataServicer):
     async def _batches(
         self, snapshot: pb.Snapshot, base_sn: int, offset: int, max_results: int
     ) -> AsyncIterator[list[csi.BlockMetadata]]:
-        """Yield the ranges from `offset` on. There is always one batch, so that the caller learns the volume's size."""
+        """Yield the ranges from `offset` on that changed after the snapshot `base_sn`, or all allocated ones for 0.
+
+        There is always one batch, so that the caller learns the volume's size.
+        """
         if max_results < 0:
             raise InvalidArgument("max_results is negative", where="max_results", todo="Pass 0 or more")
         if not 0 <= offset <= snapshot.size:

@@ -15,7 +15,7 @@ from curve_csi.spec.validation import require
 
 
 class SnapshotId(NamedTuple):
-    """The parsed ID of a local snapshot."""
+    """The parsed ID of a local snapshot. `sn` is the snapshot's sequence number within its volume."""
 
     volume: volume_id.VolumeId
     sn: int

@@ -44,6 +44,7 @@ async def take_with_set(
     except NotFound:
         snapshot = None
     metadata = snapshot.metadata if snapshot else ObjectMeta()
+    # The annotation has the form KEY/SIZE. Without a valid size, the snapshot is taken alone.
     key, _, size = metadata.annotations.get(SET_ANNOTATION, "").rpartition("/")
     if size not in map(str, range(2, MAX_SET_SIZE + 1)):
         backend.barrier.leave(name)
@@ -57,6 +58,10 @@ async def take_with_set(
 
 
 async def _take(backend: BlockBackend, for_backup: bool, members: Mapping[str, str]) -> None:
+    """Take the snapshots of a set at one instant. `members` has the CSI ID of the volume for each snapshot's name.
+
+    Failures are only logged, because each request then takes its snapshot alone.
+    """
     names = {volume_id.parse(source).number: name for name, source in members.items()}
     labels = {RESERVED_LABEL: "true"} if for_backup else {CREATOR_LABEL: backend.driver}
     request = pb.CreateTogetherRequest(names=names, labels=labels, for_backup=for_backup)

@@ -80,6 +80,7 @@ class VolumeSources:
         source_id = sources.id_of(content)
         other_driver.refuse_content_source(source_id, shared=False)
         target.labels[SOURCE_LABEL] = source_id
+        # Without a requested size, the volume gets the size of its source instead of the default.
         if not sizes.required_bytes:
             target.size = 0
         # Look for the volume first, because its source may have been deleted since the first call.
@@ -99,6 +100,7 @@ class VolumeSources:
                     task = await self._copy_instead(source, target, refusal)
             else:
                 task = await self._start_copy(source, target)
+            # A volume from a backup is usable at once, so there is no need to wait for its data.
             if source.backup:
                 return await self._backend.get_by_path(target.path)
             self._copies.start(target.path, partial(sources.follow_copy, self._backend.backups, task.id))
@@ -124,6 +126,7 @@ class VolumeSources:
     async def _copy_instead(
         self, source: _Source, target: mds.CreateVolumeRequest, refusal: FullCopyRequired
     ) -> backups_pb2.Task:
+        """Start a full copy because the MDS has refused a clone. If that fails too, the error gives both causes."""
         try:
             return await self._start_copy(source, target)
         except Unavailable as error:

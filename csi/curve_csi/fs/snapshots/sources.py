@@ -123,6 +123,7 @@ class DirectorySources:
     async def _fill(
         self, source: _Source, volume: VolumeId, class_parameters: Parameters, size: int, report: Report
     ) -> None:
+        """Create the volume with the content of its source. This runs as a background job."""
         await self._backend.require_filesystem(volume.filesystem)
         copy = self._restore_backup if source.kind == "backup" else self._copy
         try:
@@ -139,6 +140,7 @@ class DirectorySources:
         await sources.follow_copy(self._backend.backups, task.id, report)
 
     async def _copy(self, source: _Source, volume: VolumeId, size: int, files: int, report: Report) -> None:
+        """Copy a snapshot or a quota directory. `into` is a session with the target's file system, if that differs."""
         cluster = self._backend.cluster
         into: MaintenanceSession | None = None
         target = restore.Target(volume.directory, size, files)
