@@ -200,6 +200,7 @@ def _select_claims(
         claim = _claim(item, volume)
         claim.migrating = claim.phase != "Pending" and not volume and _is_migrating(item, named, namespace)
         driver = claim.driver if volume else provisioners.get(claim.storage_class)
+        # A Curve driver that no pod serves is included, because its absence is what a diagnosis must report.
         if driver is None or driver in own or ("curve" in driver and driver not in served):
             claims.append(claim)
     return claims

@@ -39,11 +39,14 @@ def assign_schedules(claims: Sequence[tuple[Claim, Mapping[str, str]]], candidat
     bitmaps: dict[tuple[str, str | None], int] = {}
 
     def having(key: str, value: str | None) -> int:
+        """Return the bitmap of the PVCs that have a label with this value, or with any value for None."""
         if (key, value) in by_label and (key, value) not in bitmaps:
             bitmaps[key, value] = sum(1 << position for position in by_label[key, value])
         return bitmaps.get((key, value), 0)
 
+    # Bit N of a bitmap stands for claims[N]. The bitmaps that are summed have no bit in common, so each sum is a union.
     everything = (1 << len(claims)) - 1
+    # For each kind of schedule, these PVCs have none yet. The best schedules come first and take theirs.
     uncovered: dict[str, int] = defaultdict(lambda: everything)
     for schedule, selector, drivers in sorted(candidates, key=_rank):
         selected = uncovered[schedule.kind]

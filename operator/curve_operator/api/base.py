@@ -71,6 +71,7 @@ def immutable_keys(config: str, pattern: str) -> str:
     """Return a CEL expression that is true if no key of `config` matching `pattern` was changed, added or removed."""
 
     def kept(one: str, other: str) -> str:
+        """Return an expression that is true if `other` has each matching key of `one`, with the same value."""
         same = f"has({other}.{config}) && k in {other}.{config} && {other}.{config}[k] == {one}.{config}[k]"
         return f"(!has({one}.{config}) || {one}.{config}.all(k, !k.matches('{pattern}') || ({same})))"
 

@@ -1,4 +1,8 @@
-"""The `spec` of a `CurveCluster`, with its CEL validation rules."""
+"""The `spec` of a `CurveCluster`, with its CEL validation rules.
+
+Each model is one section of the spec. `api.crd` generates the CustomResourceDefinition from them, and the API server
+evaluates the rules. In a rule, `self` is the new value and `oldSelf` the stored one.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,8 @@ CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|pool)$"
 
 POOL_CREATED = "has(self.status) && has(self.status.poolCreated) && self.status.poolCreated"
 ENDPOINTS = "spec.etcd.endpoints"
+# These two expressions are parts of POOL_RULES. There, `old` is a pool of the stored spec and `now` the pool of the
+# same name in the new spec.
 _IS_CREATED = (
     f"old.name == '{DEFAULT_POOL}' || has(self.status.pools) && self.status.pools.exists(p, p.name == old.name)"
 )

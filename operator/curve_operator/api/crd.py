@@ -31,6 +31,7 @@ DEFAULT_REPLICATION_STATUS = {
 
 
 def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
+    """Return the CustomResourceDefinition of a kind as a manifest."""
     special = {names.SCHEDULE_KIND: DEFAULT_SCHEDULE_STATUS, names.REPLICATION_KIND: DEFAULT_REPLICATION_STATUS}
     status = special.get(resource.kind, DEFAULT_STATUS)
     schema = {

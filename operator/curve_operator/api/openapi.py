@@ -38,6 +38,7 @@ def _normalize_defaults(schema: dict[str, Any], keep: bool) -> None:
 
 
 def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
+    """Convert one node of a JSON schema and its children. `definitions` has the targets of its references."""
     merged = dict(node)
     reference = merged.pop("$ref", None)
     if reference is not None:
@@ -51,6 +52,7 @@ def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any
     if merged.get("x-kubernetes-preserve-unknown-fields"):
         keep = ("type", "description", "x-kubernetes-preserve-unknown-fields")
         return {key: merged[key] for key in keep if key in merged}
+    # pydantic describes an optional field as "its type or null". In a CRD, such a field is simply absent.
     if "anyOf" in merged:
         options = [option for option in merged.pop("anyOf") if option.get("type") != "null"]
         if len(options) != 1:

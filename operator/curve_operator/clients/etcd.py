@@ -71,6 +71,7 @@ def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
     A pod may be running on the directory of another cluster or another member. Its reply is ignored.
     """
     voters = [reply for reply in replies.values() if reply.members]
+    # The cluster is the one that most voters report, and the voter that has applied most has its newest member list.
     ((cluster, _),) = Counter(reply.status.header.cluster_id for reply in voters).most_common(1)
     ours = [reply for reply in voters if reply.status.header.cluster_id == cluster]
     newest = max(ours, key=lambda reply: int(reply.status.raftAppliedIndex))
@@ -135,9 +136,12 @@ async def apply_change(settings: ClusterSettings, observed: ObservedCluster, act
 
 
 async def _send_change(settings: ClusterSettings, observed: ObservedCluster, action: ChangeEtcd, address: str) -> bool:
+    """Send a change to the member at `address`. Return False if it is rejected as premature."""
     try:
         async with _channel(settings, observed, address) as channel:
-            cluster, maintenance, member_id = rpc.ClusterStub(channel), rpc.MaintenanceStub(channel), action.id
+            cluster = rpc.ClusterStub(channel)
+            maintenance = rpc.MaintenanceStub(channel)
+            member_id = action.id
             disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=member_id, alarm=action.alarm)
             url = settings.etcd_url(action.member, settings.etcd.peer_port)
             call, request = {

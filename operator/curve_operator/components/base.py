@@ -62,7 +62,10 @@ class PlanContext:
         voters = [each.name for each in self.membership.voters]
         after = len(voters)
         if change is not None:
-            after += (change.step == "promote") - (change.step == "remove" and change.member in voters)
+            if change.step == "promote":
+                after += 1
+            elif change.step == "remove" and change.member in voters:
+                after -= 1
         return 2 in (len(voters), after)
 
     @property
@@ -171,8 +174,8 @@ def report_readiness(
     text = f"{ready}/{desired} {what} ready" + (f" ({'; '.join(reasons[:MAX_REASONS_SHOWN])})" if reasons else "")
     text += f": {hint}" if hint else ""
     plan.wait_for(text)
-    some = SOME_MISSING if ready + _count_wrongly_unready(observed, component) < desired else "SomeReady"
-    plan.conditions.append(ConditionUpdate(type_, good, some if good else "NotReady", text))
+    reason = SOME_MISSING if ready + _count_wrongly_unready(observed, component) < desired else "SomeReady"
+    plan.conditions.append(ConditionUpdate(type_, good, reason if good else "NotReady", text))
 
 
 def _count_wrongly_unready(observed: ObservedCluster, component: str) -> int:
@@ -180,9 +183,9 @@ def _count_wrongly_unready(observed: ObservedCluster, component: str) -> int:
 
     This is kubernetes/kubernetes#120256; see `NODE_RECOVERY_GRACE`.
     """
-    answering = {node.name for node in observed.nodes if node.ready}
+    ready_nodes = {node.name for node in observed.nodes if node.ready}
     return sum(
-        containers_ready(pod) and not ready_since(pod) and pod.spec.node_name in answering
+        containers_ready(pod) and not ready_since(pod) and pod.spec.node_name in ready_nodes
         for pod in observed.pods
         if component_of(pod) == component
     )

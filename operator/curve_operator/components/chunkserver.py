@@ -1,4 +1,8 @@
-"""The chunkserver component: one daemon for each device, directory or PVC in `spec.storage`, and their pools."""
+"""The chunkserver component: one daemon for each device, directory or PVC in `spec.storage`, and their pools.
+
+A chunkserver is the daemon that stores the data of block volumes on one disk. A pool is a group of such disks, and a
+slot is one disk with the daemon that should run on it. The module implements `base.Component`.
+"""
 
 from __future__ import annotations
 
@@ -62,14 +66,16 @@ def pools_of(storage: StorageSettings) -> list[CreatePool]:
 def local_pools_of(slots: Sequence[Slot]) -> list[CreatePool]:
     """Return the local pools that these disks form."""
     found = sorted({slot.disk.pool for slot in slots if slot.is_local})
-    return [CreatePool(name, 1, 1, 0, 0, "a disk of its node is registered") for name in found]
+    reason = "a disk of its node is registered"
+    return [CreatePool(name, replicas=1, zones=1, copysets=0, scatter_width=0, reason=reason) for name in found]
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     storage = context.settings.storage
     layout = context.layout
     if not storage.enabled:
-        return Progress(True, True)
+        return Progress(serves=True, done=True)
+    # The chunkservers of local pools are rolled out later, by `local_pools`.
     slots = [slot for slot in layout.slots if not slot.is_local]
     if not slots:
         plan.wait_for("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
@@ -212,6 +218,7 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
 
 
 def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
+    """Return the disks of each node in `storage.nodes`. A node that lists none gets the default `disks`."""
     requests: dict[str, NodeRequest] = {}
     for node in storage.nodes or ():
         if node.name in requests:
@@ -224,6 +231,7 @@ def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ..
 def _disks(
     reader: SpecReader, section: str, devices: list[Device] | None, directories: list[Directory] | None
 ) -> tuple[DiskRequest, ...]:
+    """Validate the devices and directories of one section of the spec, and return them as disk requests."""
     found: dict[str, DiskRequest] = {}
     for device in devices or ():
         path = device.name if device.name.startswith("/") else f"/dev/{device.name}"

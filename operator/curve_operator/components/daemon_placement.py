@@ -24,13 +24,15 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
     layout = with_metaservers(layout, settings, observed)
     frozen = bool(settings.paused or settings.problems or layout.problems)
     slots: tuple[Slot, ...] = ()
-    left = []
+    remaining_work = []
+    # Each replicated pool takes its next step from simulated zones to real ones (see `planning.zone_spread`).
     for pool in chunkserver.pools_of(settings.storage):
         placed, work = zone_spread.advance_spread(
             observed, layout.slots_in(pool.name), layout.own_zones[pool.name], pool, frozen=frozen
         )
         slots += placed
-        left.append(work)
+        remaining_work.append(work)
+    # The disks of local pools have no zones to spread over, and are added unchanged.
     replicated = {slot.name for slot in slots}
     slots += tuple(slot for slot in layout.slots if slot.name not in replicated)
     metaservers = layout.metaservers
@@ -40,9 +42,12 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         metaservers, meta_left = zone_spread.advance_spread(
             observed, metaservers, layout.meta_zones, pool, frozen=frozen
         )
-    return replace(layout, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (*left, meta_left))))
+    return replace(
+        layout, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (*remaining_work, meta_left)))
+    )
 
 
 def _initial_etcd_nodes(settings: ClusterSettings, nodes: Mapping[str, str]) -> dict[int, str]:
+    """Return the node of each initial etcd member that exists, by its index. `nodes` is keyed by member name."""
     members = {index: settings.etcd_member(index) for index in range(settings.etcd.count)}
     return {index: nodes[name] for index, name in members.items() if name in nodes}

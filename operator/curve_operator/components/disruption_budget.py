@@ -106,20 +106,20 @@ def compute_budget(context: PlanContext) -> Budget:
     exempt = {
         name for component in components for name in component.down if component.domains[name] not in component.degraded
     }
-    nodes = {domain.node for component in components for domain in component.degraded}
+    degraded_nodes = {domain.node for component in components for domain in component.degraded}
     usable = {node.name for node in context.observed.nodes if node.ready and not node.unschedulable}
-    if len(nodes) == 1 and not nodes & usable:
+    # If all that is degraded is on one node, which is cordoned or down, the other daemons there may be evicted too.
+    if len(degraded_nodes) == 1 and not degraded_nodes & usable:
         for component in components:
-            going = component.degraded or {domain for domain in component.domains.values() if domain.node in nodes}
-            if len(going) == 1:
-                exempt.update(
-                    name
-                    for name in (component.domains if component.otherwise_healthy else component.down)
-                    if component.domains[name] in going
-                )
-    return Budget(
-        int(not nodes and all(component.otherwise_healthy for component in components)), tuple(sorted(exempt))
-    )
+            leaving_domains = component.degraded or {
+                domain for domain in component.domains.values() if domain.node in degraded_nodes
+            }
+            # Only one failure domain may go. Two of them could hold two replicas of the same data.
+            if len(leaving_domains) == 1:
+                candidates = component.domains if component.otherwise_healthy else component.down
+                exempt.update(name for name in candidates if component.domains[name] in leaving_domains)
+    is_healthy = not degraded_nodes and all(component.otherwise_healthy for component in components)
+    return Budget(max_unavailable=1 if is_healthy else 0, exempt=tuple(sorted(exempt)))
 
 
 def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str]:
@@ -129,8 +129,8 @@ def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str
 def _etcd(context: PlanContext) -> _Availability:
     domains = {each.name: _Domain(each.node, each.name) for each in context.membership.members}
     down = _down(context, domains)
-    whole = not context.etcd_has_two_voters
-    return _Availability(domains, down, frozenset(domains[name] for name in down), whole)
+    can_spare_a_member = not context.etcd_has_two_voters
+    return _Availability(domains, down, frozenset(domains[name] for name in down), can_spare_a_member)
 
 
 def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonIds]) -> list[_Availability]:
@@ -165,8 +165,15 @@ def _pool(
     domains = {each.name: _Domain(each.node or _current_node(context, each.name), each.zone) for each in daemons}
     down = _down(context, domains)
     degraded = set() if mds.known else {domains[name] for name in down}
-    owners = {n: each.name for each in daemons if (i := known.get(each.name)) for n in (i.id, *i.replaces)}
+    # The MDS knows daemons by ID. This maps each ID to its StatefulSet, including the IDs of replaced disks.
+    owners = {
+        daemon_id: each.name
+        for each in daemons
+        if (ids := known.get(each.name))
+        for daemon_id in (ids.id, *ids.replaces)
+    }
     for view in views:
+        # A daemon without copysets (Raft groups) holds no replicas, so its loss degrades nothing.
         if view.copysets:
             candidates = (
                 [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
@@ -194,9 +201,9 @@ def _current_node(context: PlanContext, daemon: str) -> str:
         if not is_local(item) and (place := host_path(item))
     }
     in_use = {*pinned.values(), *(pod.spec.node_name for pod in observed.pods)}
-    started = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
+    drain_begun = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
     cordoned = [node.name for node in observed.nodes if node.unschedulable and node.name in in_use]
-    return min(cordoned, key=lambda node: (node not in started, node), default="")
+    return min(cordoned, key=lambda node: (node not in drain_begun, node), default="")
 
 
 def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
@@ -210,6 +217,7 @@ def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bo
     meta = component == "metaserver"
     if observed.mds.known:
         return observed.mds.is_otherwise_healthy(pool)
+    # Without the MDS, a pool counts as healthy if it was never created, or if its pods have had time to catch up.
     if not (observed.status.meta_pool_created if meta else observed.status.pool_created):
         return True
     up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod) and not is_local(pod))

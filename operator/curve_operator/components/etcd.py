@@ -1,4 +1,8 @@
-"""The etcd component: one StatefulSet for each member, or none if the spec names an external etcd."""
+"""The etcd component: one StatefulSet for each member, or none if the spec names an external etcd.
+
+The module implements `base.Component`. The package `curve_operator.etcd` decides who the members are and which
+membership change comes next. This module turns that into manifests, restarts and conditions.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,7 @@ from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import SOME_MISSING, CertificateRequest, PlanContext, Progress, report_readiness
-from curve_operator.etcd import data_adoption
-from curve_operator.etcd import member_list as rosters
+from curve_operator.etcd import data_adoption, member_list
 from curve_operator.etcd.member_list import Member, MemberList
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Apply, ConditionUpdate, Plan
@@ -62,7 +65,7 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
         pods=options_of(etcd, reader.common, flags),
         replace_after=etcd.replace_after,
         # A quota of 0 selects etcd's own default of 2 GiB.
-        quota=int(quota) or 2 << 30 if quota.isdecimal() else DEFAULT_QUOTA_BYTES,
+        quota=(int(quota) or 2 << 30) if quota.isdecimal() else DEFAULT_QUOTA_BYTES,
         recreate_token=annotations.get(names.ANNOTATION_RECREATE_ETCD, ""),
         adopted_members=_parse_members_annotation(reader, annotations.get(names.ANNOTATION_ETCD_MEMBERS, "")),
     )
@@ -74,6 +77,7 @@ def _parse_members_annotation(reader: SpecReader, text: str) -> tuple[tuple[str,
     found = {}
     for part in filter(None, map(str.strip, text.split(","))):
         match = _MEMBER_ENTRY.fullmatch(part)
+        # An entry must name a node exactly if the members use host directories.
         if match is None or claims == bool(match[2]):
             example = "etcd-a,etcd-3f09c1" if claims else "etcd-a=node-1,etcd-3f09c1=node-2"
             reader.problems.append(
@@ -133,7 +137,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     if advice := data_adoption.adoption_advice(settings, observed, majority_lost=membership.lost_since is not None):
         plan.wait_for(advice)
     change, waiting = context.etcd_next
-    if membership != rosters.load_stored(settings, observed):
+    if membership != member_list.load_stored(settings, observed):
         # Store the member list first. A learner must not be promoted while it is still allowed to start without data.
         change = None
     elif change is not None and change.step == "defragment":
@@ -148,6 +152,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         for each in membership.members
     )
     members = len(membership.members)
+    # `gate` says why no running member may be restarted now.
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
@@ -196,7 +201,7 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
     settings = context.settings
     membership = context.membership
     counted = count(context)
-    if confirmation := rosters.confirmation_token(settings, membership):
+    if confirmation := member_list.confirmation_token(settings, membership):
         waiting = (
             "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
             f"empty with `kubectl annotate --overwrite curvecluster {settings.name} -n "
@@ -226,7 +231,7 @@ def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
     def peers(members: tuple[Member, ...]) -> str:
         return ",".join(f"{each.name}={settings.etcd_url(each.name, settings.etcd.peer_port)}" for each in members)
 
-    files = {rosters.KEY: membership.to_json()}
+    files = {member_list.KEY: membership.to_json()}
     for each in membership.members:
         files[f"{each.name}.state"] = each.start or "existing"
         files[f"{each.name}.peers"] = peers(membership.members if each.start else (each,))
@@ -254,7 +259,9 @@ def count(context: PlanContext) -> DaemonCount:
 
 
 def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
-    return [(node, rosters.directory(settings, settings.etcd_member(i))) for i, node in enumerate(layout.etcd_nodes)]
+    return [
+        (node, member_list.directory(settings, settings.etcd_member(i))) for i, node in enumerate(layout.etcd_nodes)
+    ]
 
 
 def workload(settings: ClusterSettings, name: str, node: str, token: str = "", trust: str = "") -> Manifest:
@@ -287,7 +294,7 @@ def workload(settings: ClusterSettings, name: str, node: str, token: str = "", t
         client_port=options.client_port,
         peer_port=options.peer_port,
         claim=options.claim,
-        directory=rosters.directory(settings, name),
+        directory=member_list.directory(settings, name),
         tls=settings.tls_secret("etcd") if settings.tls else "",
     )
 

@@ -66,6 +66,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     observed = context.observed
     known = {node.name for node in observed.nodes}
     ready = count(context).ready
+    # `origin` changes when etcd is recreated, and `told` when its old data is adopted. Both must restart the MDS.
     done = plan_rollout(
         plan,
         "MDS",
@@ -154,6 +155,7 @@ def etcd_configuration(settings: ClusterSettings, endpoints: list[str]) -> dict[
 
 
 def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
+    """Return the MDS's configuration file. `endpoints` are the client URLs of etcd."""
     config: dict[str, Any] = {
         "name": settings.mds_service,
         "listen": f"0.0.0.0:{settings.mds.port}",

@@ -1,4 +1,8 @@
-"""The metaserver component: the daemons of `spec.metaserver`, each in a host directory or on a PVC, and their pool."""
+"""The metaserver component: the daemons of `spec.metaserver`, each in a host directory or on a PVC, and their pool.
+
+A metaserver stores the inodes and directories of shared file systems. The module implements `base.Component`, and
+shares most of its work with the chunkservers through `replica_server`.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         )
     default = storage.pools[DEFAULT_POOL]
     replicas = given.pool.replicas or default.replica_count
+    # The default pool's number of zones is inherited only together with its number of replicas.
     zones = given.pool.zones or (replicas if given.pool.replicas else default.zones or replicas)
     count = sum(each.count for each in claim_sets) or given.count or max(replicas, len(nodes))
     if claim_sets and (given.count or given.nodes or given.directory):

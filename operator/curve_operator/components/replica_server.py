@@ -1,4 +1,8 @@
-"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and pools."""
+"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and pools.
+
+A slot is one disk with the daemon that should run on it. A copyset is a Raft group whose replicas are on disks in
+different failure domains, so only one domain is restarted at a time, and only while all copysets are healthy.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,7 @@ class ReplicaServers:
         settings = self.settings
         cluster_id = context.observed.cluster_id
         service = manifests.service(settings, self.component, {"data": self.port, "http": self.http_port})
+        # `wipeDevices` must not erase a disk that has been in service, which its having an ID in the MDS shows.
         served = (
             {name for name, each in match_daemon_ids(context.observed).items() if each.id} if self.wipe_devices else ()
         )
@@ -99,6 +104,7 @@ class ReplicaServers:
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
 
     def workload(self, slot: Slot) -> Manifest:
+        """Return the StatefulSet of one disk. Its init container checks, formats and marks the disk."""
         settings = self.settings
         role = self.component
         labels = names.labels(settings.name, role)

@@ -1,4 +1,7 @@
-"""The snapshotclone component: one StatefulSet without persistent data, of which one pod is active."""
+"""The snapshotclone component: one StatefulSet without persistent data, of which one pod is active.
+
+The service makes backups and full copies of volumes. The module implements `base.Component`.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +49,7 @@ def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
     options = {"endpoint": s3.endpoint, "region": s3.region, **s3.connection_options()} if s3 else {}
     return SnapshotCloneSettings(
         count=section.count,
+        # Take the first port from RPC_PORT on that the spec does not use for something else.
         rpc_port=min(set(range(RPC_PORT, RPC_PORT + 3)) - {section.port, section.http_port}),
         rest_port=section.port,
         http_port=section.http_port,

@@ -76,6 +76,7 @@ class KubernetesAccess:
         ordered = list(namespaces)
         if await self._is_allowed(user, LIST_CLAIMS):
             return Scope(await self._is_allowed(user, self._cluster.permission("get")), frozenset(ordered))
+        # The concurrent checks share one iterator, so each namespace is reviewed once.
         remaining = iter(ordered)
 
         async def check_some() -> list[str]:

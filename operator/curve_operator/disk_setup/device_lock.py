@@ -21,6 +21,7 @@ def try_lock(uuid: str) -> int | None:
     offset = int.from_bytes(hashlib.sha256(uuid.encode()).digest()[:7])
     descriptor = os.open(os.devnull, os.O_WRONLY)
     try:
+        # The packed value is a struct flock for one byte at `offset`.
         fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0))
     except OSError as error:
         os.close(descriptor)

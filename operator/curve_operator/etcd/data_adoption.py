@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
-from curve_operator.etcd import member_list as rosters
+from curve_operator.etcd import member_list
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of
 from curve_operator.model.settings import ClusterSettings
@@ -25,8 +25,8 @@ def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster,
     Return True until they are gone. Their data is kept. They must stop first, because the operator's member list
     follows any member that still responds.
     """
-    membership = rosters.load_stored(settings, observed)
-    if membership is None or _has_pool(observed) or rosters.annotation_hash(settings) in ("", membership.told):
+    membership = member_list.load_stored(settings, observed)
+    if membership is None or _has_pool(observed) or member_list.annotation_hash(settings) in ("", membership.told):
         return False
     workloads = [item.name for item in observed.workloads("etcd")]
     for name in workloads:
@@ -39,7 +39,7 @@ def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, maj
     if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.adopted_members)):
         return ""
     if settings.etcd.claim is None:
-        members = rosters.directory(settings, settings.etcd_service + "-*")
+        members = member_list.directory(settings, settings.etcd_service + "-*")
         find = f"On every node run `TZ=UTC ls -l --full-time {members}/member/member/snap/db`"
         which = f"last written before {observed.created:%Y-%m-%d %H:%M:%S}"
         example = "etcd-a=NODE,etcd-3f09c1=NODE,..."

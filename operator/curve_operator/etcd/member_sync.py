@@ -1,4 +1,7 @@
-"""Bring the stored list of etcd members up to date with etcd's replies and the state of the pods."""
+"""Bring the stored list of etcd members up to date with etcd's replies and the state of the pods.
+
+`member_list.Member` explains the fields that are updated here. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from functools import cached_property
 
 from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
-from curve_operator.etcd import member_list as rosters
+from curve_operator.etcd import member_list
 from curve_operator.etcd.member_list import FormerMember, Member, MemberList
 from curve_operator.etcd.placement import MemberPlacement, member_placement
 from curve_operator.model.etcd_status import CORRUPT
@@ -73,15 +76,13 @@ def sync_members(context: EtcdContext) -> MemberList:
     observed = context.observed
     if settings.etcd.external:
         return MemberList()
-    membership = rosters.load_or_rebuild(settings, observed)
+    membership = member_list.load_or_rebuild(settings, observed)
     # A resource restored from a backup has no status, and may be created before its StatefulSets.
-    has_run = any(each.seen for each in membership.members) and rosters.annotation_hash(settings) in (
-        "",
-        membership.told,
-    )
+    is_annotation_applied = member_list.annotation_hash(settings) in ("", membership.told)
+    has_run = any(each.seen for each in membership.members) and is_annotation_applied
     if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
         return _initial_members(context, membership)
-    if not (observed.status.pool_created or observed.cluster_id or rosters.load_stored(settings, observed)):
+    if not (observed.status.pool_created or observed.cluster_id or member_list.load_stored(settings, observed)):
         membership = _resume_bootstrap(context, membership)
     if observed.etcd.known:
         membership = _merge_reported_members(context, membership)
@@ -94,7 +95,7 @@ def sync_members(context: EtcdContext) -> MemberList:
     membership = replace(
         membership, lost_since=(membership.lost_since or context.now) if _has_lost_quorum(context, membership) else None
     )
-    confirmed = membership.lost_since and settings.etcd.recreate_token == rosters.confirmation_token(
+    confirmed = membership.lost_since and settings.etcd.recreate_token == member_list.confirmation_token(
         settings, membership
     )
     return _recreate_members(context, membership) if confirmed else membership
@@ -111,7 +112,7 @@ def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
     if not members:
         nodes = context.layout.etcd_nodes if context.uses_host_paths else ("",) * settings.etcd.count
         members = [Member(settings.etcd_member(index), node, "new") for index, node in enumerate(nodes)]
-    annotation_digest = rosters.annotation_hash(settings)
+    annotation_digest = member_list.annotation_hash(settings)
     old = list(before.former)
     if annotation_digest and annotation_digest != before.told:
         old += [FormerMember(each.name, each.node, context.now, kept=True) for each in before.members]
@@ -147,7 +148,9 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
             )
         members[index] = member
     former = [each for each in membership.former if each.name not in listed]
+    # The directory of a voter that was never seen running may hold another etcd's data, so it is kept.
     former += [FormerMember(each.name, each.node, context.now, kept=each.votes and not each.seen) for each in gone]
+    # A member that was removed as a learner has failed to join, so its node is avoided for a while.
     failed = {each.node: context.now for each in gone if each.node and not each.votes}
     return replace(membership, members=tuple(members), former=tuple(former), shunned={**membership.shunned, **failed})
 
@@ -161,10 +164,11 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     view = context.observed.etcd
     node = context.node_of(member)
     ready = context.is_ready(member)
+    # A member that has become ready has data, so it must never again start without it.
     if ready and not view.known:
         member = replace(member, start="")
-    others = all(context.is_alive(each) for each in membership.members if each is not member)
-    needed = not others or len(membership.voters) < context.settings.etcd.count
+    are_others_alive = all(context.is_alive(each) for each in membership.members if each is not member)
+    needed = not are_others_alive or len(membership.voters) < context.settings.etcd.count
     # A member keeps serving when only its kubelet has failed.
     alive = context.is_alive(member) or (needed and member.name in view.statuses)
     if (alive and member.votes) or not view.known:
@@ -173,6 +177,7 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     # The pod is pending until the node with its volume is schedulable, and that node is unknown.
     if not context.uses_host_paths and node is None:
         cordoned = any(each.unschedulable for each in context.observed.nodes)
+    # The timeout starts again when the cordon changes, and never runs from before the current quorum formed.
     since = member.down_since if cordoned == member.cordoned else None
     since = min(max(since, _quorum_since(context, membership) or since), context.now) if since else context.now
     return replace(member, down_since=since, cordoned=cordoned)
@@ -191,6 +196,7 @@ def _quorum_since(context: EtcdContext, membership: MemberList) -> datetime | No
         for container in pod.status.container_statuses
         if container.name == "etcd" and (running := container.state.running) and running.started_at
     )
+    # The quorum formed with the start of the member that completed the majority.
     last = len(membership.voters) // 2
     return starts[last] if last < len(starts) else None
 
@@ -204,7 +210,7 @@ def _former_members(context: EtcdContext, membership: MemberList) -> tuple[Forme
     found = []
     for each in membership.former:
         if each.node:
-            job = observed.get(Job, rosters.wipe_job_name(each.name))
+            job = observed.get(Job, member_list.wipe_job_name(each.name))
             is_wiped = job is not None and job.status.succeeded > 0
             is_node_gone = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER
             has_data = not is_wiped and not is_node_gone
@@ -235,7 +241,7 @@ def _recreate_members(context: EtcdContext, membership: MemberList) -> MemberLis
         node = context.placement.best_node([each.node for each in members]) if context.uses_host_paths else ""
         if context.uses_host_paths and not node:
             return membership
-        members.append(Member(rosters.new_name(settings, f"{settings.etcd.recreate_token}{index}"), node, "new"))
+        members.append(Member(member_list.new_name(settings, f"{settings.etcd.recreate_token}{index}"), node, "new"))
     old = [*membership.former, *(FormerMember(each.name, each.node, context.now) for each in membership.members)]
     former = tuple(replace(one, kept=True) for one in old if all(one.name != each.name for each in members))
     return MemberList(tuple(members), former, origin=settings.etcd.recreate_token, told=membership.told)

@@ -53,6 +53,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
         )
     if not _responding_voters(context, membership):
         return NextChange(waiting="the etcd members to respond to the operator")
+    # In order of urgency: remove a lost member, clear its alarm, promote a learner, scale or move, and defragment.
     waits = []
     for member in membership.members:
         if why := _loss_reason(context, member):
@@ -91,9 +92,14 @@ def _deadline(context: EtcdContext, member: Member) -> datetime:
     """Return the time at which a member that is down, or has not joined, counts as lost."""
     timeout = timedelta(seconds=context.settings.etcd.replace_after)
     node = context.node_of(member)
-    if member.cordoned if member.votes else member.name in context.observed.etcd.statuses:
+    is_cordoned_voter = member.votes and member.cordoned
+    is_catching_up = not member.votes and member.name in context.observed.etcd.statuses
+    is_joining = bool(member.start) or not member.votes
+    # A member on a PVC has no node until its pod is scheduled.
+    can_start = node.ready if node else not context.uses_host_paths
+    if is_cordoned_voter or is_catching_up:
         timeout = max(timeout, MAINTENANCE_TIMEOUT)
-    elif (member.start or not member.votes) and (node.ready if node else not context.uses_host_paths):
+    elif is_joining and can_start:
         timeout = max(timeout, JOIN_TIMEOUT)
     return (member.down_since or context.now) + timeout
 
@@ -140,7 +146,7 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
             )
         return _add(context, membership, f"etcd has {len(voters)} of {count} members")
     if len(voters) > count:
-
+        # Remove the member without which the placement is best, and among equals the newest one.
         def rank(member: Member) -> tuple[object, ...]:
             rest = context.placement.cost([each.node for each in voters if each is not member])
             return rest if context.uses_host_paths else (), -voters.index(member)
@@ -176,7 +182,10 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
     def needs_defragmenting(member: Member) -> bool:
         status = view.statuses[member.name]
         waste = status.size - status.used
-        return waste >= status.size // 10 > 0 if full else waste >= max(MIN_DEFRAGMENT_BYTES, status.size // 2)
+        # While etcd is full, even a tenth of the database is worth reclaiming.
+        if full:
+            return waste >= status.size // 10 > 0
+        return waste >= max(MIN_DEFRAGMENT_BYTES, status.size // 2)
 
     member = min(
         filter(needs_defragmenting, membership.voters),
@@ -187,9 +196,8 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
         status = view.statuses[member.name]
         reason = f"most of the database of {member.name} is unused"
         waiting = "etcd to be defragmented, because its database is full" if full else ""
-        if membership.defragmented and context.now - membership.defragmented < DEFRAGMENT_INTERVAL / (
-            10 if full else 1
-        ):
+        interval = DEFRAGMENT_INTERVAL / 10 if full else DEFRAGMENT_INTERVAL
+        if membership.defragmented and context.now - membership.defragmented < interval:
             return NextChange(waiting=waiting)
         if status.is_leader and len(membership.voters) > 1:
             return NextChange(_transfer_leadership(context, membership, member, reason), waiting)

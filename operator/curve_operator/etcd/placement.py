@@ -45,12 +45,12 @@ class MemberPlacement:
     def better_node(self, taken: Sequence[str], avoided: Container[str], now: datetime) -> str:
         """Return a node to which moving one member would improve the placement, or "" if there is none."""
         node = self.best_node(taken, avoided)
-        if (
-            not node
-            or node in avoided
-            or now - (self.nodes[node].ready_since or now - MIN_NODE_READY_TIME) < MIN_NODE_READY_TIME
-        ):
+        if not node or node in avoided:
             return ""
+        ready_since = self.nodes[node].ready_since
+        if ready_since is not None and now - ready_since < MIN_NODE_READY_TIME:
+            return ""
+        # Try moving each member in turn.
         after = min(self.cost([*taken[:index], *taken[index + 1 :], node]) for index in range(len(taken)))
         return node if after < self.cost(taken) else ""
 

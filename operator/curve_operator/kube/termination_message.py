@@ -29,8 +29,10 @@ def extract_exit_cause(message: str) -> str:
     elif lines and _is_log_record(lines[-1]):
         relevant = _error_text(lines[-1])
     elif any(map(_TRACEBACK_FRAME.match, lines)):
+        # The last line of a Python traceback has the exception.
         relevant = lines[-1:]
     else:
+        # Take whatever follows the last log record.
         relevant = lines[max((number + 1 for number, line in enumerate(lines) if _is_log_record(line)), default=0) :]
     return " ".join(" ".join(relevant).split())[:MAX_LENGTH]
 

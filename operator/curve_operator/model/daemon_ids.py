@@ -35,9 +35,9 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
     before = status_entries(observed) if observed.status.cluster_id == observed.cluster_id else {}
     running = _running(observed)
-    last = {name: item.id for name, item in before.items()}
-    earlier = set(last.values())
-    runs = {daemon_id: name for name, daemon_id in running.items()}
+    recorded_ids = {name: item.id for name, item in before.items()}
+    all_recorded = set(recorded_ids.values())
+    running_names = {daemon_id: name for name, daemon_id in running.items()}
 
     def missing(daemon_id: int) -> int:
         """Return the ID that should count as absent for a daemon that last had `daemon_id`, or 0 if none is absent.
@@ -45,20 +45,20 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
         This is normally `daemon_id` itself. If that disk now runs under another daemon's name, for example because
         device names have changed, the absent disk is the one that it displaced.
         """
-        passed = set()
-        while daemon_id in runs and daemon_id not in passed:
-            passed.add(daemon_id)
-            daemon_id = last.get(runs[daemon_id], 0)
-        return 0 if daemon_id in runs else daemon_id
+        visited = set()
+        while daemon_id in running_names and daemon_id not in visited:
+            visited.add(daemon_id)
+            daemon_id = recorded_ids.get(running_names[daemon_id], 0)
+        return 0 if daemon_id in running_names else daemon_id
 
     found = {}
     for name in {*before, *running}:
         replaces = list(before[name].replaces) if name in before else []
         # Disks that have only swapped names among themselves do not replace anything.
-        if name in running and running[name] not in earlier:
-            replaces.append(last.get(name, 0))
+        if name in running and running[name] not in all_recorded:
+            replaces.append(recorded_ids.get(name, 0))
         left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
-        found[name] = DaemonIds(running.get(name) or missing(last.get(name, 0)), tuple(dict.fromkeys(left)))
+        found[name] = DaemonIds(running.get(name) or missing(recorded_ids.get(name, 0)), tuple(dict.fromkeys(left)))
     return found
 
 

@@ -1,4 +1,9 @@
-"""Assign chunkservers to disks and zones, and the initial etcd members to nodes."""
+"""Assign chunkservers to disks and zones, and the initial etcd members to nodes.
+
+The MDS puts the replicas of each piece of data into different zones. A node's zone comes from the spec or its label, or
+else the node is its own zone. If there are fewer nodes than a pool needs zones, the disks are divided among simulated
+zones, so that a small cluster still works. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -172,8 +177,8 @@ def compute_layout(
         slots += placed
         notes += tuple(f"pool {name}: {text}" for text in remarks)
     slots += claim_slots(settings.name, settings.storage.claim_sets, names.claim_chunkserver_name)
-    kept = {slot.name: slot.disk.pool for slot in slots}
-    removed = tuple(item for item in existing if item.name not in kept)
+    pool_of_slot = {slot.name: slot.disk.pool for slot in slots}
+    removed = tuple(item for item in existing if item.name not in pool_of_slot)
     if settings.nodes:
         candidates = [name for name in settings.nodes if name in known]
     else:
@@ -181,7 +186,7 @@ def compute_layout(
     absent = tuple(name for name in settings.nodes if name not in known)
     members = _etcd_nodes(settings, candidates, etcd_now, known)
     unknown = tuple(dict.fromkeys((*missing, *absent)))
-    there = tuple(name for name in candidates if name in known)
+    existing_candidates = tuple(name for name in candidates if name in known)
     return ClusterLayout(
         tuple(slots),
         removed,
@@ -189,12 +194,13 @@ def compute_layout(
         unknown,
         notes,
         own_zones=own_zones,
-        etcd_candidates=there,
+        etcd_candidates=existing_candidates,
         problems=tuple(
-            f"{item.location} cannot move from pool {item.pool} to pool {kept[item.name]}: revert the change. To move "
-            "a disk, remove it from spec, and add it again when it has been released and erased"
+            f"{item.location} cannot move from pool {item.pool} to pool {pool_of_slot[item.name]}: "
+            "revert the change. To move a disk, remove it from spec, and add it again when it has been released and "
+            "erased"
             for item in existing
-            if kept.get(item.name, item.pool) != item.pool
+            if pool_of_slot.get(item.name, item.pool) != item.pool
         ),
     )
 
@@ -239,8 +245,11 @@ def _place_pool(
         position += 1
         slot = Slot(name, request.node, disk, *on_node[name])
         slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
-    whole = {node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node}
-    return slots, {**zones, **target_zones, **whole}, notes
+    # A zone in which a node has already registered overrides the one that would be chosen now.
+    registered_zones = {
+        node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node
+    }
+    return slots, {**zones, **target_zones, **registered_zones}, notes
 
 
 def claim_slots(
@@ -292,9 +301,10 @@ def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[st
         position: The index of the simulated zone to use if there is no real one.
         present: The zones and servers of the node's other chunkservers.
     """
-    whole = next((place for place in present.values() if place[1] == node), None)
-    if whole is not None:
-        return whole
+    # If another disk of the node is in a real zone, the new one joins it.
+    for other_zone, server in present.values():
+        if server == node:
+            return other_zone, server
     if zone and present:
         # The node's disks got simulated zones when there were fewer nodes. Reuse the most common one.
         return min(Counter(present.values()).items(), key=lambda item: (-item[1], item[0]))[0]
@@ -305,6 +315,7 @@ def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[st
 
 
 def _requests(settings: ClusterSettings, nodes: Sequence[Node], in_use: set[str]) -> list[NodeRequest]:
+    """Return the storage nodes with their disks: those that the spec lists, and those that its selector matches."""
     storage = settings.storage
     requests = list(storage.requests)
     if storage.node_selector is not None:
@@ -369,6 +380,10 @@ def zones_of(
 def _etcd_nodes(
     settings: ClusterSettings, candidates: Sequence[str], now: Mapping[int, str], known: Mapping[str, Node]
 ) -> tuple[str, ...]:
+    """Return the node of each initial etcd member. `now` has those of the existing members, by index.
+
+    A new member gets the node with the fewest members, and among those the one whose zone has the fewest.
+    """
     if settings.etcd.external or settings.etcd.claim is not None or not candidates:
         return tuple(now[index] for index in sorted(now))
     zones = {name: node.labels.get(ZONE_LABEL) or name for name, node in known.items()}

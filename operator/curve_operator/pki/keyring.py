@@ -83,9 +83,9 @@ def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tupl
             ),
             f"removing key {expired[0]}: it was replaced {REMOVE_AFTER.days} days ago, so its tokens have expired",
         )
-    waiting = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
-    if waiting:
-        newest = max(waiting, key=_number)
+    not_yet_active = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
+    if not_yet_active:
+        newest = max(not_yet_active, key=_number)
         if now - ring.created[newest] < ACTIVATE_AFTER:
             return ring, ""
         replaced = {**ring.replaced, ring.active: now}

@@ -216,6 +216,7 @@ def affinity(settings: ClusterSettings, component: str, options: PodOptions, *no
             ]
         }
     }
+    # Make a deep copy, because the terms are changed below.
     node_affinity = json.loads(json.dumps(options.node_affinity))
     pinned = [node for node in nodes if node]
     if pinned:

@@ -2,6 +2,10 @@
 
 An existing metaserver stays where it is, unless there are too many, or it shares a node although there are enough
 nodes.
+
+A metaserver stores the inodes and directories of shared file systems. A slot is one metaserver with its directory or
+PVC. It reports a zone and a server name to the MDS. The server name is that of its node, unless there are too few nodes
+and the zone is simulated (see `model.placement`). Parameters named `own` have the real zone of each node.
 """
 
 from __future__ import annotations
@@ -46,16 +50,21 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     allowed = set(desired.nodes) or {location.node for location in locations}
     own = {location.node: location.zone for location in locations if location.server == location.node}
     released = set(observed.status.metaservers_released)
+    # Existing metaservers are kept first, because they hold data.
     held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
     selector = desired.pods.node_selector.items()
     locations = [
         location for location in locations if location.node in known and selector <= known[location.node].labels.items()
     ]
     nodes = {slot.node for slot in held} | {location.node for location in locations}
-    enough = len(nodes) >= desired.replicas and len({own[node] for node in nodes & own.keys()}) >= desired.zones
+    has_enough_nodes = (
+        len(nodes) >= desired.replicas and len({own[node] for node in nodes & own.keys()}) >= desired.zones
+    )
+    # With enough nodes, only the best metaserver of each node stays.
     first = {slot.node: slot for slot in reversed(held)}
-    separate = [slot for slot in held if slot is first[slot.node] or not enough]
+    separate = [slot for slot in held if slot is first[slot.node] or not has_enough_nodes]
     slots = _cap(desired.count, separate, own)
+    # Each missing metaserver gets the best location, and the first directory there that no other one has or had.
     while len(slots) < desired.count and (location := _next_location(locations, slots, desired, known, own)):
         used = released | {slot.name for slot in (*held, *slots)}
         paths = (f"{desired.directory}/meta{index}" for index in itertools.count())
@@ -84,6 +93,7 @@ def _directory(path: str) -> DiskRequest:
 
 
 def _chunkserver_locations(layout: ClusterLayout) -> list[_Location]:
+    """Return the locations on the nodes of the default block pool, in their real zones where those are known."""
     own = layout.own_zones[DEFAULT_POOL]
     found = (
         _Location(slot.node, own[slot.node], slot.node)
@@ -99,7 +109,7 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
     known = observed.nodes_by_name
     before = status_entries(observed)
     remembered = [item for item in observed.recorded_in_status("metaserver") if item.node in known]
-    joins = {item.name: item.target_zone for item in remembered}
+    target_zones = {item.name: item.target_zone for item in remembered}
 
     def rank(slot: Slot) -> tuple[bool, bool, str, str, str]:
         if workload := observed.get(StatefulSet, slot.name):
@@ -115,7 +125,9 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
     for item in {item.name: item for item in (*remembered, *observed.existing("metaserver"))}.values():
         slot = Slot(item.name, item.node, _directory(item.path), item.zone, item.server or item.node)
         found.append(
-            replace(slot, target_zone=item.target_zone or joins.get(item.name, "")) if slot.has_simulated_zone else slot
+            replace(slot, target_zone=item.target_zone or target_zones.get(item.name, ""))
+            if slot.has_simulated_zone
+            else slot
         )
     return sorted(found, key=rank)
 
@@ -127,6 +139,7 @@ def _zone(slot: Slot, own: Mapping[str, str]) -> str:
 
 def _cap(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[Slot]:
     """Choose up to `count` metaservers to keep, preferring earlier ones but covering as many zones as possible."""
+    # Number the metaservers within each zone. Sorting by that takes one from every zone before a second from any.
     seen: Counter[str] = Counter()
     turns = {}
     for slot in slots:

@@ -66,6 +66,7 @@ def plan_rollout(
     Returns:
         True if every workload is up to date and ready.
     """
+    # `changed` collects the workloads that need a restart, and `busy` those that are being created or are not ready.
     changed: list[tuple[Manifest, Workload]] = []
     busy: list[str] = []
     done = True
@@ -97,7 +98,8 @@ def plan_rollout(
     if not changed:
         return done
     plan.updating = True
-    for manifest, present in [item for item in changed if ready_replicas(item[1]) == 0]:
+    unready = [(manifest, present) for manifest, present in changed if ready_replicas(present) == 0]
+    for manifest, present in unready:
         name = manifest["metadata"]["name"]
         why = unknown_state(name)
         gate = why or gate

@@ -2,6 +2,9 @@
 
 A drain adds each new replica before it drops the old one, and the MDS retires only disks without replicas, so no data
 is at risk. This module decides whether a drain may start, because retirement cannot be undone.
+
+A disk's daemon is known by name in Kubernetes and by ID in the MDS (see `model.daemon_ids`). A view is the MDS's report
+on one ID, and a copyset is a Raft group of which the disk holds one replica.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ def mds_untrusted_reason(observed: ObservedCluster) -> str:
 
 def space_shortage(capacities: Mapping[str, int], pool: PoolView, zones: int) -> str:
     """Return a message if these capacities, in bytes by zone, cannot hold the pool's data, otherwise ""."""
+    # Every other zone holds at least one replica, which limits how much of one zone's capacity can be used.
     zone_limit = (pool.replicas - zones + 1) * pool.used
     if sum(min(int(size * MAX_UTILIZATION), zone_limit) for size in capacities.values()) >= pool.replicas * pool.used:
         return ""
@@ -112,6 +116,7 @@ class _ScaleInPlanner:
         self._recorded = status_entries(observed)
         self._views = {item.id: item for item in observed.mds.chunkservers}
         claimed = {each for item in self._identities.values() for each in (item.id, *item.replaces)}
+        # These IDs belong to no known daemon. Any daemon whose ID is unknown may be one of them.
         self._unmatched = [item for item in self._views.values() if item.id not in claimed]
         self._own_drains = {item.name: self._recorded_drains(item.name) for item in _all(disks)}
         self._shortages = {pool: self._find_shortage(pool) for pool in {item.pool for item in disks.removed}}
@@ -119,11 +124,11 @@ class _ScaleInPlanner:
     def plan_staying(self) -> None:
         """Cancel the operator's drains of disks that are back in the spec, and drain disks that have been replaced."""
         desired = {self._identity(slot.name).id for slot in self._disks.slots}
-        for name, marks in self._own_drains.items():
-            for daemon_id in sorted(marks & desired):
-                marks.discard(daemon_id)
+        for name, drained_ids in self._own_drains.items():
+            for daemon_id in sorted(drained_ids & desired):
+                drained_ids.discard(daemon_id)
                 view = self._views.get(daemon_id)
-                left = tuple(sorted(marks))
+                left = tuple(sorted(drained_ids))
                 why = "the disk is back in spec"
                 self._plan.add(SetAdminState(daemon_id, "active" if view and view.draining else "", name, left, why))
             for daemon_id in self._identity(name).replaces:
@@ -142,6 +147,7 @@ class _ScaleInPlanner:
         identity = self._identity(item.name)
         workload = self._observed.get(StatefulSet, item.name)
         assert workload is not None
+        # The StatefulSet is still needed to drain the disks that this one has replaced.
         if identity.replaces:
             return False
         if identity.id in self._observed.mds.retired:

@@ -44,13 +44,16 @@ def advance_spread(
     simulated = [slot for slot in slots if slot.has_simulated_zone]
     if not simulated:
         return tuple(slots), None
-    staying = [slot for slot in simulated if not slot.target_zone]
-    if not staying:
-        if left := _FROZEN if frozen else _remaining_work(observed, simulated, desired):
+    without_target = [slot for slot in simulated if not slot.target_zone]
+    if not without_target:
+        # Every disk has been given its real zone. That becomes final once the replicas have moved.
+        left = _FROZEN if frozen else _remaining_work(observed, simulated, desired)
+        if left:
             return tuple(slots), SpreadProgress(MOVING, f"pool {desired.name}: {left}")
         return tuple(
             replace(s, zone=s.target_zone, server=s.node, target_zone="") if s.target_zone else s for s in slots
         ), None
+    # The move starts only if each disk then has a real zone, and there are enough different ones.
     after = [
         replace(s, target_zone=s.target_zone or own_zones.get(s.node, "")) if s.has_simulated_zone else s for s in slots
     ]
@@ -62,8 +65,9 @@ def advance_spread(
         return tuple(slots), SpreadProgress(
             TOO_FEW, f"pool {desired.name} has {nodes} node(s) for {desired.zones} zones"
         )
-    if hold := SpreadProgress(WAITING, _FROZEN) if frozen else _start_blocker(observed, after, desired):
-        shared = names.abbreviate(sorted({slot.node for slot in staying}))
+    hold = SpreadProgress(WAITING, _FROZEN) if frozen else _start_blocker(observed, after, desired)
+    if hold:
+        shared = names.abbreviate(sorted({slot.node for slot in without_target}))
         return tuple(slots), SpreadProgress(
             hold.reason, f"pool {desired.name} may have several replicas on {shared}: {hold.text}"
         )

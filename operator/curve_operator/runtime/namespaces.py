@@ -71,25 +71,25 @@ async def monitor_namespaces(
         namespaces: The configured namespaces.
         watched: Those that were accessible at startup.
     """
-    kube, (namespace, _, name) = publisher.kube, operator_id.partition("/")
+    kube = publisher.kube
+    namespace, _, name = operator_id.partition("/")
     for each in sorted(set(namespaces) - set(watched)):
         log.warning(
             "not watching a namespace because it does not exist or the operator has no permissions in it",
             namespace=each,
         )
-    last_warning: tuple[list[str], float] = ([], 0.0)
+    warned_about: list[str] = []
+    warned_at = 0.0
 
     async def check() -> None:
-        nonlocal last_warning
+        nonlocal warned_about, warned_at
         if await accessible_namespaces(kube, namespaces) != tuple(watched):
             log.info("the set of accessible namespaces has changed; restarting")
             raise StopRepeating
         clusters = await kube.list_all(CurveCluster, missing_ok=True)
         unmanaged = unmanaged_clusters(clusters, operator_id, watched)
         UNMANAGED_CLUSTERS.set(len(unmanaged))
-        if unmanaged and (
-            unmanaged != last_warning[0] or abs(publisher.wall() - last_warning[1]) > EVENT_REPEAT_SECONDS
-        ):
+        if unmanaged and (unmanaged != warned_about or abs(publisher.wall() - warned_at) > EVENT_REPEAT_SECONDS):
             text = (
                 f"no operator manages cluster(s) {names.abbreviate(unmanaged)}: their daemons keep running, but "
                 "certificates are not renewed. Add their namespaces to the Helm value operator.watchNamespaces"
@@ -97,7 +97,8 @@ async def monitor_namespaces(
             log.warning(text)
             if lease := await kube.get(Lease, name, namespace):
                 await publisher.emit_event(lease, EventText("Warning", "UnmanagedClusters", text))
-            last_warning = (unmanaged, publisher.wall())
+            warned_about = unmanaged
+            warned_at = publisher.wall()
 
     await repeat(
         "namespaces",

@@ -65,6 +65,7 @@ def transitions(before: Status | None, after: Status) -> list[EventText]:
     subject = "Cluster" if isinstance(after, ClusterStatus) else "Filesystem"
     events = _condition_events(before, after)
     has_new_phase = before is None or before.phase != after.phase
+    # A new phase gets its own event only if no other event gives its cause.
     is_explained = any(each.type == "Warning" or each.reason == "SpecAccepted" for each in events)
     if event := _health_event(subject, before, after):
         events.append(event)

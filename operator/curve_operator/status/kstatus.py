@@ -17,8 +17,12 @@ def kstatus_conditions(
     `Reconciling` is True from a change of the spec until that change is fully applied. Later failures are reported
     through `Ready` and `health` instead.
     """
-    now = {item.type: item for item in after.conditions}
-    failed = [now[name] for name in ("Accepted", "Reconciled") if name in now and now[name].status == "False"]
+    conditions = {item.type: item for item in after.conditions}
+    failed = [
+        conditions[name]
+        for name in ("Accepted", "Reconciled")
+        if name in conditions and conditions[name].status == "False"
+    ]
     stuck = next((item for item in failed if item.type == "Accepted" or item.reason == "InternalError"), None)
     if stuck:
         return [
@@ -27,7 +31,7 @@ def kstatus_conditions(
         ]
     was_unsettled = any(item.type in TYPES and item.status == "True" for item in before.conditions)
     unfinished = was_unsettled or before.observed_generation != after.observed_generation
-    busy = bool(after.waiting_for) or ("Progressing" in now and now["Progressing"].status == "True")
+    busy = bool(after.waiting_for) or ("Progressing" in conditions and conditions["Progressing"].status == "True")
     if failed:
         working = ConditionUpdate("Reconciling", True, failed[0].reason, failed[0].message)
     elif after.phase in ("Pending", "Creating", "Updating", "Deleting"):

@@ -141,9 +141,9 @@ def _plan_wipe(settings: ClusterSettings, observed: ObservedCluster, plan: Plan)
         elif not is_true(job.status.conditions, "Complete"):
             waiting.append(node)
     reason = "JobFailed" if remains else "NodeNotReady"
-    found = _data_paths(settings, observed)
-    for node in sorted(found.keys() - _ready_nodes(observed)):
-        paths = ", ".join(path for _, path in found[node])
+    paths_by_node = _data_paths(settings, observed)
+    for node in sorted(paths_by_node.keys() - _ready_nodes(observed)):
+        paths = ", ".join(path for _, path in paths_by_node[node])
         remains.append(f"data remains on {node}, which is not ready: erase {paths} on that node manually")
     if remains and not waiting:
         plan.conditions.append(ConditionUpdate("DataRemoved", False, reason, "; ".join(remains)))
@@ -189,17 +189,17 @@ def wipe_job(
     mounts: list[dict[str, Any]] = []
     volumes: list[dict[str, Any]] = []
     command = ["curve-operator", "disk", "wipe", "--cluster", settings.uid, "--cluster-id", observed.cluster_id]
-    disks = False
+    has_devices = False
     for index, (option, path) in enumerate(targets):
         if option == "--device":
-            disks = True
+            has_devices = True
             command += [option, path]
             continue
         # Keep the host path in the mount path, so that the Job's messages show it.
         command += [option, f"/wipe{path}"]
         mounts.append({"name": f"d{index}", "mountPath": f"/wipe{path}"})
         volumes.append({"name": f"d{index}", "hostPath": {"path": path}})
-    if disks:
+    if has_devices:
         mounts.append({"name": "dev", "mountPath": "/dev"})
         volumes.append({"name": "dev", "hostPath": {"path": "/dev"}})
     container = {
@@ -212,7 +212,7 @@ def wipe_job(
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
         "volumeMounts": mounts,
-        "securityContext": manifests.DEVICE_SECURITY_CONTEXT if disks else manifests.HOST_PATH_SECURITY_CONTEXT,
+        "securityContext": manifests.DEVICE_SECURITY_CONTEXT if has_devices else manifests.HOST_PATH_SECURITY_CONTEXT,
     }
     manifest = {
         "apiVersion": "batch/v1",

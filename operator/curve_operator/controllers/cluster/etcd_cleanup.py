@@ -7,7 +7,7 @@ from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.deletion import wipe_job
-from curve_operator.etcd import member_list as rosters
+from curve_operator.etcd import member_list
 from curve_operator.etcd.member_list import MemberList
 from curve_operator.model.actions import Apply, Delete, Plan, Scale
 from curve_operator.model.observed import ObservedCluster, component_of
@@ -24,17 +24,17 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
     reconciles rely on that list. Its data is deleted only while etcd has all its members and holds this cluster's
     metadata. Until then the data may be the last copy.
     """
-    before = {each.name for each in (rosters.load_stored(settings, observed) or MemberList()).former}
+    stored_former = {each.name for each in (member_list.load_stored(settings, observed) or MemberList()).former}
     ready = {node.name for node in observed.nodes if node.ready}
     complete = len(membership.voters) >= settings.etcd.count and all(
         one.name in observed.etcd.statuses for one in membership.voters
     )
-    safe = complete and bool(observed.mds.pools)
+    may_delete_data = complete and bool(observed.mds.pools)
     for each in membership.former:
-        if each.name not in before:
+        if each.name not in stored_former:
             continue
         reason = f"{each.name} is no longer an etcd member"
-        job = rosters.wipe_job_name(each.name)
+        job = member_list.wipe_job_name(each.name)
         workload = observed.get(StatefulSet, each.name)
         if workload is not None and workload.spec.replicas != 0:
             plan.add(Scale(each.name, 0, reason))
@@ -43,16 +43,17 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
             continue
         elif workload is not None:
             plan.add(Delete(StatefulSet, each.name, reason))
-        elif each.kept or not safe:
+        elif each.kept or not may_delete_data:
             continue
         elif not each.node:
             plan.add(Delete(PersistentVolumeClaim, names.data_claim(each.name), reason))
         elif each.node in ready and observed.get(Job, job) is None:
-            places = [(etcd.WIPE_OPTION, rosters.directory(settings, each.name))]
+            places = [(etcd.WIPE_OPTION, member_list.directory(settings, each.name))]
             manifest = wipe_job(settings, observed, each.node, places, job)
             manifest["spec"]["ttlSecondsAfterFinished"] = WIPE_RETRY_SECONDS
             plan.add(Apply(manifest, reason))
-    needed = {rosters.wipe_job_name(name) for name in (*before, *(each.name for each in membership.former))}
+    # A finished Job is the record that a directory was wiped, so it stays until its member has left the list.
+    needed = {member_list.wipe_job_name(name) for name in (*stored_former, *(each.name for each in membership.former))}
     for item in observed.objects.of_kind(Job):
         ours = component_of(item) == "wipe" and item.name.startswith(f"{settings.etcd_service}-")
         if ours and item.name not in needed:

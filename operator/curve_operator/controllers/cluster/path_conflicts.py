@@ -74,21 +74,26 @@ def find_conflicts(
         workloads: The StatefulSets of each cluster, by its namespace and name.
         nodes: The Kubernetes nodes.
     """
+    # The nodes of each conflict, by the requested path, the other cluster's path and that cluster's name.
     found: dict[tuple[str, str, str], list[str]] = {}
     new: dict[str, list[PathClaim]] = {}
     for claim in desired:
         if not claim.held:
             new.setdefault(claim.node, []).append(claim)
     for other in others:
-        first = _creation_order(other) < _creation_order(resource)
+        is_older = _creation_order(other) < _creation_order(resource)
         their_workloads = workloads.get((other.namespace, other.name), OwnedObjects())
         for theirs in _claims_of(other, their_workloads, nodes):
-            if not theirs.held and not first:
+            if not theirs.held and not is_older:
                 continue
             for claim in new.get(theirs.node, ()):
                 if _overlap(claim.path, theirs.path):
                     found.setdefault((claim.path, theirs.path, _name(other)), []).append(claim.node)
-    return {(node, key[0]): _conflict_message(*key, on) for key, on in found.items() for node in on}
+    return {
+        (node, path): _conflict_message(path, their_path, cluster, affected)
+        for (path, their_path, cluster), affected in found.items()
+        for node in affected
+    }
 
 
 def _conflict_message(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str:

@@ -1,4 +1,8 @@
-"""The calls to the Curve cluster that a file system's plan can contain, in addition to Kubernetes actions."""
+"""The calls to the Curve cluster that a file system's plan can contain, in addition to Kubernetes actions.
+
+A file system keeps its file data in one or more object stores: S3 buckets, or block volumes that object servers serve.
+In every call, `name` is that of the file system, and `reason` is logged when the call is made.
+"""
 
 from __future__ import annotations
 

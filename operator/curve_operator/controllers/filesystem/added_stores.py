@@ -3,6 +3,9 @@
 Each further volume has a number that is never used again, and is planned like the first under the name that
 `names.added_store` returns. While the file system exists, a volume is deleted only if its store has the phase
 `removed`. That phase is final, so even an outdated store table cannot cause the loss of data.
+
+A store has two numbers. Its ID is its position in the file system's store table, which also lists buckets. Its number
+appears in the names of its volume and Kubernetes objects, and is 0 for the first store.
 """
 
 from __future__ import annotations
@@ -60,7 +63,10 @@ def plan_stores(
     for text in pending:
         plan.wait_for(text)
     if pending or record.stores.version:
-        reason = "ColdStoreUnreachable" if outage else "Pending" if pending else "Configured"
+        if outage:
+            reason = "ColdStoreUnreachable"
+        else:
+            reason = "Pending" if pending else "Configured"
         plan.conditions.append(ConditionUpdate("StoresConfigured", not pending, reason, "; ".join(pending)))
 
 
@@ -99,6 +105,7 @@ def _plan_volumes(
     """Plan the stores on volumes, adding or draining one at a time, and return what is still pending."""
     table = record.stores
     reported = observed.reported
+    # This list is indexed by store ID, and has None for a store that this resource does not provide.
     numbers = [desired.store_number(location) for location in table.locations(record.store)]
     phases = {number: entry.phase for number, entry in zip(numbers, table.entries, strict=True) if number is not None}
     pending = []
@@ -111,17 +118,17 @@ def _plan_volumes(
             pending.append(f"the volume of the drained store {numbers.index(number)} is being deleted")
     open_numbers = [number for number, phase in phases.items() if phase is StorePhase.OPEN]
     wanted = desired.spec.object_server.stores
-    new = max(phases) + 1
+    next_number = max(phases) + 1
     reason = f"objectServer.stores is {wanted}"
     if len(open_numbers) < wanted:
-        location = desired.for_added_store(new).store
-        if not (problems := _plan_servers(desired, observed, new, now, plan, has_data=False)):
+        location = desired.for_added_store(next_number).store
+        if not (problems := _plan_servers(desired, observed, next_number, now, plan, has_data=False)):
             plan.calls.append(AddStore(record.name, location, {}, 0, reason))
         return pending + (problems or [f"the store {location} is being added"])
-    if new in reported.added_volumes and new not in reported.guests:
+    if next_number in reported.added_volumes and next_number not in reported.guests:
         # The MDS may not have learned yet that this store was added, so its volume stays.
-        plan_removal(observed, new, now, plan, keep_volume=True)
-        plan.notes.append(f"volume {reported.added_volumes[new].path} is kept for the next store that is added")
+        plan_removal(observed, next_number, now, plan, keep_volume=True)
+        plan.notes.append(f"volume {reported.added_volumes[next_number].path} is kept for the next store that is added")
     if len(open_numbers) > wanted and not table.in_phase(StorePhase.DRAINING):
         plan.calls.append(DrainStore(record.name, numbers.index(max(open_numbers)), reason))
         pending.append(f"store {numbers.index(max(open_numbers))} has yet to be drained")

@@ -26,6 +26,7 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         found.append(f"{len(volumes)} PersistentVolume(s) use the file system: {names.abbreviate(volumes)}")
     if record is not None and record.mounts:
         found.append(f"the file system is mounted at {names.abbreviate(record.mounts)}")
+    # The count includes the root directory.
     if record is not None and reported.usage is not None and reported.usage.files > 1:
         found.append(
             f"the file system holds {reported.usage.files - 1} files and directories, "
@@ -78,8 +79,10 @@ def plan_teardown(
     """Delete the file system, then its pods, then its volume, and finally remove the finalizer."""
     reported = observed.reported
     own_store = desired.spec.s3 is None
-    reached = observed.cluster_resource is not None and not reported.error and not observed.is_from_other_cluster
-    if reached:
+    is_cluster_reached = (
+        observed.cluster_resource is not None and not reported.error and not observed.is_from_other_cluster
+    )
+    if is_cluster_reached:
         record = observed.own_record(desired.store)
         # File systems that share its store would lose their data, so they are deleted too.
         to_delete = [*reported.sharing, *([record] if record else [])]
@@ -90,11 +93,17 @@ def plan_teardown(
         for each in to_delete:
             # There is no need to delete objects from a volume that is deleted as a whole, and no object server
             # may be running. An unfinished creation may never have reached its store.
-            own = tuple(key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None)
-            leave = len(own) == len(each.locations) or each.state == "creating"
+            stores_on_volumes = tuple(
+                key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None
+            )
+            leave_objects = len(stores_on_volumes) == len(each.locations) or each.state == "creating"
             plan.calls.append(
                 DeleteFilesystem(
-                    each.name, leave, desired.confirmed, "the CurveFilesystem is being deleted", () if leave else own
+                    each.name,
+                    leave_objects,
+                    desired.confirmed,
+                    "the CurveFilesystem is being deleted",
+                    () if leave_objects else stores_on_volumes,
                 )
             )
         if to_delete:
@@ -104,7 +113,7 @@ def plan_teardown(
     if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
         plan.wait_for(reported.error)
         return
-    if not reached:
+    if not is_cluster_reached:
         text = (
             "the cluster was not reached, so the file system's metadata remains. To remove it: curve fs delete "
             f"{desired.name} --yes --leave-objects"
@@ -124,7 +133,7 @@ def plan_teardown(
     for item in reversed(list(observed.objects)):
         plan.add(Delete(type(item), item.name, "the file system is being deleted"))
     left = [
-        added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not reached)
+        added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not is_cluster_reached)
         for number in sorted({*observed.added_objects, *reported.added_volumes})
     ]
     if observed.objects or any(left):

@@ -1,4 +1,7 @@
-"""Plan the object servers of one store: two pods, of which one attaches a block volume and the other stands by."""
+"""Plan the object servers of one store: two pods, of which one attaches a block volume and the other stands by.
+
+An object server stores a file system's data as objects on a block volume, for clusters that use no S3 bucket.
+"""
 
 from __future__ import annotations
 
@@ -129,8 +132,8 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
 def _restart_blocker(cluster: ClusterSettings, observed: ObservedFilesystem) -> str:
     """Return why object servers must not be restarted now, or "" if they may be."""
     busy = cluster.paused or observed.cluster_status.phase == "Updating"
-    behind = observed.cluster_status.observed_generation != cluster.generation
-    return "the cluster's daemons must be updated first" if busy or behind else ""
+    is_status_outdated = observed.cluster_status.observed_generation != cluster.generation
+    return "the cluster's daemons must be updated first" if busy or is_status_outdated else ""
 
 
 def _pod_options(desired: FilesystemSettings, observed: ObservedFilesystem) -> PodOptions:

@@ -105,6 +105,7 @@ async def observe(
             observed = replace(observed, cold_options=desired.options(secret, tiering.s3))
         except CurveError as error:
             observed = replace(observed, cold_options_error=str(error))
+    # The nodes are needed only to move apart two object servers that share one.
     if observed.only_node or any(view_of(observed, number).only_node for number in added):
         nodes = await list_nodes(kube)
         daemons = await kube.list_all(StatefulSet, namespace, labels=names.selector(cluster_name), only_metadata=True)
@@ -170,7 +171,10 @@ def find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord])
     for record in others if desired.spec.s3 is None else ():
         for store_id, location in record.locations.items():
             number = desired.store_reached_by(location)
-            if number is not None and (number or store_id or not shares_store(desired, record)):
+            if number is None:
+                continue
+            is_first_store_of_both = number == 0 and store_id == 0
+            if not (is_first_store_of_both and shares_store(desired, record)):
                 guests.setdefault(number, []).append(record.name)
     return guests
 

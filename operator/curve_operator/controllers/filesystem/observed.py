@@ -1,4 +1,8 @@
-"""The observed state of one file system: its cluster, its object store's Kubernetes objects and its MDS record."""
+"""The observed state of one file system: its cluster, its object store's Kubernetes objects and its MDS record.
+
+"A restore" is a restore of the cluster's metadata from a backup. It can bring back a state in which the MDS does not
+know a file system or the labels of its volume, although their data exists.
+"""
 
 from __future__ import annotations
 
@@ -235,7 +239,9 @@ class ObservedFilesystem(ObservedResource):
             return False
         stray = self.reported.stray
         volume = self.volume or (stray if stray and not stray.trashed else None)
-        return volume is not None and (volume.content or self.status.id or DELETED) != DELETED
+        if volume is None or volume.content == DELETED:
+            return False
+        return bool(volume.content or self.status.id)
 
     def running_pods(self, now: datetime) -> list[str]:
         """Return the names of the pods whose grace period has not expired. A failed node never removes its pods."""

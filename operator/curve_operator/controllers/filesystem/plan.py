@@ -1,4 +1,8 @@
-"""Compute a file system's plan from its settings and its observed state, without I/O."""
+"""Compute a file system's plan from its settings and its observed state, without I/O.
+
+The order is: the finalizer, the object store that holds the file data, the file system in the MDS, and then its quota,
+further stores and metadata partitions. Each step waits for the one before it, usually until a later reconcile.
+"""
 
 from __future__ import annotations
 
@@ -27,22 +31,24 @@ _DEFAULT_COPYSETS = 6
 
 
 def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime) -> FilesystemPlan:
+    """Return the actions, the calls to the cluster and the conditions for one reconcile of a file system."""
     plan = FilesystemPlan(notes=list(desired.notes))
+    # The finalizer is added before anything is created, so without it there is nothing to clean up.
     started = names.FILESYSTEM_FINALIZER in observed.finalizers
     if observed.deleting:
         if not started:
             return plan
-        found = deletion.find_deletion_blockers(desired, observed)
-        if not found:
+        blockers = deletion.find_deletion_blockers(desired, observed)
+        if not blockers:
             deletion.plan_teardown(desired, observed, now, plan)
             return plan
-        deletion.plan_blocked(desired, found, plan)
+        deletion.plan_blocked(desired, blockers, plan)
     rejection = _rejection(desired, observed)
     plan.conditions.append(rejection or ConditionUpdate("Accepted", True, "Valid"))
     cluster_deleting = observed.cluster_resource is not None and observed.cluster_resource.is_deleting
     if rejection is not None:
-        own = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
-        if own and not desired.paused and (started or not cluster_deleting):
+        holds_lost_data = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
+        if holds_lost_data and not desired.paused and (started or not cluster_deleting):
             # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
             # it.
             _plan_store(desired, observed, now, plan)

@@ -34,22 +34,29 @@ def build_status(
     record = observed.own_record(desired.store)
     created = record if record is not None and record.state == "ready" else None
     usage = reported.usage if created else None
-    bad = {update.type: update.message for update in plan.conditions if update.ok is False}
-    problems = [bad[name] for name in ("Accepted", "ClusterReady", "StoreReady", "MetadataReady") if name in bad]
+    false_conditions = {update.type: update.message for update in plan.conditions if update.ok is False}
+    problems = [
+        false_conditions[name]
+        for name in ("Accepted", "ClusterReady", "StoreReady", "MetadataReady")
+        if name in false_conditions
+    ]
     problems += [text for text in (reported.error, reported.store_error, reported.usage_error) if text]
     ready = usage is not None and not problems
     if observed.deleting:
         phase = "Deleting"
         message = f"deletion is waiting: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}"
-    elif "Accepted" in bad:
+    elif "Accepted" in false_conditions:
         phase = "Failed"
-        message = bad["Accepted"]
+        message = false_conditions["Accepted"]
     elif ready:
         phase = "Ready"
-        message = next(iter([*errors, *bad.values()]), "the file system can be mounted")
+        message = next(iter([*errors, *false_conditions.values()]), "the file system can be mounted")
     else:
         started = names.FILESYSTEM_FINALIZER in observed.finalizers
-        phase = "Unavailable" if before.id or created else "Creating" if started else "Pending"
+        if before.id or created:
+            phase = "Unavailable"
+        else:
+            phase = "Creating" if started else "Pending"
         message = next(iter([*errors, *problems, *plan.waiting]), "")
     updates = [
         *plan.conditions,
@@ -57,6 +64,10 @@ def build_status(
         ConditionUpdate("Ready", ready, "Serving" if ready else "NotServing", message),
     ]
     unknown = observed.cluster_resource is not None and (reported.error or reported.usage_error)
+    in_use = ""
+    if observed.cluster_resource is not None:
+        # A file system that cannot be examined stays in use, so that its cluster's deletion remains blocked.
+        in_use = "; ".join(find_users(desired, observed)) or (before.in_use if unknown else "")
     return before.model_copy(
         update={
             "observed_generation": generation,
@@ -65,9 +76,7 @@ def build_status(
             "waiting_for": plan.waiting,
             "notes": plan.notes,
             "store": desired.store,
-            "in_use": ""
-            if observed.cluster_resource is None
-            else "; ".join(find_users(desired, observed)) or (before.in_use if unknown else ""),
+            "in_use": in_use,
             "conditions": merge_conditions(updates, before.conditions, generation, now),
             **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
             **({"stores": _store_statuses(created)} if created else {}),

@@ -36,7 +36,9 @@ def plan_volume(
             if running
             else _store_not_ready("Starting", f"volume {path} cannot be checked until the cluster is reachable")
         )
+    # Round up to whole GiB.
     size = -(-parse_size(desired.spec.object_server.size) // GiB) * GiB
+    # `reported.volume` is whatever is at the path. `observed.volume` is set only if that is this file system's.
     if reported.volume is None:
         return _plan_missing(desired, observed, size, plan)
     volume = observed.volume

@@ -42,6 +42,7 @@ async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known:
     if known:
         stray = await _get(mds, pb.VolumeRef(id=known))
     else:
+        # Without a known ID, take the volume that was deleted from this path last.
         trashed = (await mds.namespace.ListTrash(pb.ListTrashRequest())).entries
         stray = max((each for each in trashed if each.original_path == path), key=lambda e: e.deleted_ms, default=None)
     return replace(reported, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)

@@ -121,6 +121,7 @@ class Selection:
         self._candidates += 1
         if len(self.contents) < MAX_EXAMINED:
             self.contents.append(content)
+        # This is reservoir sampling: every candidate has the same chance of being kept.
         elif (position := self._rng.randrange(self._candidates)) < MAX_EXAMINED:
             self.contents[position] = content
 
@@ -175,6 +176,7 @@ def plan_sweep(
     for each in selection.contents:
         keep = _keep_of(selection.observed, each)
         abandoned = ""
+        # An empty value stands for the default. Any other value that is not a number prevents expiry.
         if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"
@@ -202,6 +204,7 @@ def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> boo
 def _keep_of(observed: Observed, content: Content) -> str:
     """Return the value that `ANNOTATION_KEEP` should have."""
     label = observed.labels.get(content.uid)
+    # The VolumeSnapshot exists, but somebody has removed the schedule's label in order to keep it.
     if label == "":
         return FOREVER
     days = observed.keep_days.get((content.namespace, label or ""))
@@ -214,13 +217,18 @@ def _keep_of(observed: Observed, content: Content) -> str:
 def _is_abandoned(
     selection: Selection, classes: Mapping[str, SnapshotClass], managed: Managed, content: Content
 ) -> bool:
+    """Return whether no schedule manages a snapshot any more, and its class allows it to expire."""
     observed = selection.observed
     if content.class_name not in classes or content.snapshot_handle in selection.imported:
         return False
     if content.uid not in observed.labels:
         return classes[content.class_name].delete_expired
-    own = managed.get((content.namespace, observed.labels[content.uid]), ())
-    return own is not None and content.class_name not in own and content.handle not in observed.bound
+    managed_classes = managed.get((content.namespace, observed.labels[content.uid]), ())
+    return (
+        managed_classes is not None
+        and content.class_name not in managed_classes
+        and content.handle not in observed.bound
+    )
 
 
 def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:

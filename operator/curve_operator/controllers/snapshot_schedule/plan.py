@@ -1,4 +1,9 @@
-"""Decide which VolumeSnapshots a schedule creates and deletes, and what its status says."""
+"""Decide which VolumeSnapshots a schedule creates and deletes, and what its status says.
+
+A run is one point in time of the schedule, for which each selected PVC gets a VolumeSnapshot. A round is one call of
+`plan_schedule`. A set is a group of block PVCs whose snapshots the CSI driver takes at one instant. Times are UTC
+strings, which compare chronologically. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +124,7 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     create: list[Manifest] = []
     previous = run or resource.metadata.creation_timestamp
     request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
+    # A previous run in the future means that the clock has jumped back. It must not hold up the schedule.
     if timestamp(due) > previous or ages.is_future(previous):
         run, create = _start_run(resource, observed, busy, due)
     # A requested run must cover every PVC, so it waits for the uploads of the previous one.
@@ -161,6 +167,7 @@ def _start_run(
     digests = {claim: _digest(schedule.name, claim.volume, key) for claim in observed.claims}
     by_digest = {each.name.rpartition("-")[2]: each for each in observed.snapshots if each.created >= earliest}
     existing = {claim: by_digest[digest] for claim, digest in digests.items() if digest in by_digest}
+    # A requested run that an earlier round has begun keeps its original time.
     run = min((each.run for each in existing.values() if request), default=timestamp(time))
     missing = sorted(claim for claim in observed.claims if claim not in existing and claim.volume not in busy)
 
@@ -248,6 +255,7 @@ def _plan_expiry(
     expired: list[ScheduledSnapshot] = []
     mark: dict[str, str | None] = {}
     keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
+    # When a PVC is gone, its newest snapshot is marked with the time. `keepDeletedDays` later, all of them expire.
     for volume, history in histories.items():
         surplus = retention.find_surplus(history, keep.get(volume, spec.keep))
         deleted = max(each.volume_deleted for each in history)

@@ -2,6 +2,10 @@
 
 Schedules are polled, because time drives them. The names of their VolumeSnapshots are deterministic, so a round can be
 repeated after a crash, or by a second operator.
+
+A round reconciles every schedule once: `plan` decides, and this module reads and writes. A sweep is a separate, slower
+pass for the snapshots that no schedule manages any more (see `abandoned`). A companion class is the VolumeSnapshotClass
+that a schedule uses for the PVCs of Curve's other CSI driver.
 """
 
 from __future__ import annotations
@@ -225,6 +229,7 @@ async def _list_bound_volumes(kube: KubeClient) -> dict[str, BoundVolume]:
 async def _reconcile(
     kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime
 ) -> ScheduleStatus:
+    """Create and expire the VolumeSnapshots of one schedule, and return its new status."""
     resource = schedule.resource
     namespace = resource.namespace
     before = read_status(ScheduleStatus, resource.status)
@@ -352,6 +357,7 @@ async def _create(kube: KubeClient, manifest: Manifest) -> None:
 
 
 async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None) -> None:
+    """Record on a VolumeSnapshot when its PVC was found to be gone. None removes that annotation."""
     change = {"metadata": {"annotations": {retention.ANNOTATION_VOLUME_DELETED: deleted}}}
     with suppress(NotFound):
         await kube.patch(VolumeSnapshot, name, namespace, change)
