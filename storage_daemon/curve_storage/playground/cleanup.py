@@ -23,6 +23,7 @@ def loops_under(root: Path) -> list[loop.LoopDevice]:
 
 def mounts_of_devices(root: Path) -> list[Mount]:
     """Return the file systems that are mounted from the loop devices under `root`, innermost first."""
+    # 7 is the major number of loop devices.
     devices = {(7, device.number) for device in loops_under(root)}
     return [m for m in reversed(mounts()) if m.device in devices]
 

@@ -2,6 +2,10 @@
 
 Both operations are level-triggered. `up` starts whatever is not running, regardless of how an earlier command or a
 crash left the directory, and waits until the cluster is healthy. `down` stops whatever is still running.
+
+A playground is a complete Curve cluster that runs as local processes, with all its files in one directory. Its volume
+host serves volumes and mounts through data processes, and its keeper holds their file descriptors across restarts.
+Every process carries the playground's random mark in its environment, by which unrecorded ones are found.
 """
 
 from __future__ import annotations
@@ -486,6 +490,7 @@ class Playground:
                     where=str(self.directory),
                     todo="See `curve playground logs`, or run `curve playground up` again to keep waiting",
                 )
+            # Only the start is compared, so that a reason whose details keep changing is shown once.
             if reason[:40] != shown:
                 shown = reason[:40]
                 self._progress(f"waiting for {what}: {reason[:100]}")
@@ -513,8 +518,8 @@ class Playground:
             problems = []
             if cleanup.mounts_of_devices(layout.host_root):
                 self._progress("unmounting file systems on volumes")
-                whole = all(is_alive(layout.state.identity(name)) for name in process_names(layout.state))
-                timeout = WRITE_BACK_TIMEOUT if whole else 5.0
+                is_all_running = all(is_alive(layout.state.identity(name)) for name in process_names(layout.state))
+                timeout = WRITE_BACK_TIMEOUT if is_all_running else 5.0
                 problems += await asyncio.to_thread(cleanup.unmount_filesystems, layout.host_root, timeout=timeout)
             if is_alive(layout.state.identity("volumehost")):
                 problems += await detach_all(layout, self._progress)

@@ -21,7 +21,8 @@ async def detach_all(layout: PlaygroundLayout, progress: Callable[[str], None]) 
     list_request = volumehost_pb2.ListRequest()
     try:
         attached = (await host.List(list_request, timeout=5.0)).attachments
-        for mount in (await host.ListMounts(list_request, timeout=5.0)).mounts if layout.state.metaservers else ():
+        mounts = (await host.ListMounts(list_request, timeout=5.0)).mounts if layout.state.metaservers else ()
+        for mount in mounts:
             progress(f"unmounting {mount.path}")
             unmount = volumehost_pb2.UnmountRequest(path=mount.path, force=True)
             await host.UnmountFilesystem(unmount, timeout=_UNMOUNT_TIMEOUT)

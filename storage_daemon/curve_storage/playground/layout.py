@@ -29,6 +29,7 @@ LOG_SEGMENT = 16 * MiB
 READY_CHUNKS = 4
 # The maximum length of a Unix socket path in bytes (`sun_path` without its terminator).
 MAX_SOCKET_PATH_BYTES = 107
+# Examples of the longest socket paths below the playground's directory, without and with file systems.
 _NEEDED_SOCKET = "volumehost/volumes/1000000/control.sock.new"
 _MOUNT_SOCKET = "volumehost/mounts/0123456789abcdef/control.10000"
 
@@ -79,6 +80,7 @@ def process_names(state: PlaygroundState) -> list[str]:
 
 
 def needed_ports(state: PlaygroundState) -> list[str]:
+    """Return the names of the ports that the playground's processes listen on, such as "mds1.grpc"."""
     found = ["etcd.client", "etcd.peer"]
     for n in range(1, MDS_COUNT + 1):
         found += [f"mds{n}.grpc", f"mds{n}.http"]
@@ -271,6 +273,7 @@ class PlaygroundLayout:
         if kind not in ("chunkserver", "metaserver"):
             return NODE
         n = int(name.removeprefix(kind))
+        # The chunkservers of local pools come last, and the name of each pool includes its node.
         if kind == "chunkserver" and n > self.state.chunkservers:
             return split_pool_name(self.state.local_pools[n - self.state.chunkservers - 1])[1]
         return f"server{n}"
@@ -293,6 +296,7 @@ class PlaygroundLayout:
         return {"mds": self.mds_addresses, "http": http, **self.tls_section, **self.state.fs_worker}
 
     def _with_replicas(self, name: str, n: int, data: Path) -> dict[str, Any]:
+        """Return the configuration that chunkservers and metaservers share. Each of them is its own zone."""
         return {
             "name": name,
             "data": str(data),

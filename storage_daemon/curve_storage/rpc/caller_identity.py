@@ -36,7 +36,8 @@ class Caller(NamedTuple):
 
     @property
     def uri(self) -> str:
-        return f"{SCHEME}{self.role.value}{self.node and ':' + self.node}"
+        suffix = f":{self.node}" if self.node else ""
+        return f"{SCHEME}{self.role.value}{suffix}"
 
 
 ADMINISTRATOR: Final = Caller(CallerRole.ADMINISTRATOR)

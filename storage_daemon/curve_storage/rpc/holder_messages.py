@@ -1,4 +1,7 @@
-"""Convert between the holder of a volume (`model.holder`) and its protobuf message."""
+"""Convert between the holder of a volume (`model.holder`) and its protobuf message.
+
+The holder is whatever a volume is attached to: a node, an object server, a replication, or one of Curve's own tasks.
+"""
 
 from __future__ import annotations
 

@@ -329,7 +329,10 @@ class _Method:
             unreachable = isinstance(error, DeadlineExceeded) or (
                 isinstance(error, Unavailable) and error.where == f"MDS {address}"
             )
-            (self._group.unreached.add if unreachable else self._group.unreached.discard)(address)
+            if unreachable:
+                self._group.unreached.add(address)
+            else:
+                self._group.unreached.discard(address)
             raise
         self._group.unreached.discard(address)
         return reply

@@ -84,6 +84,7 @@ def _noop_callback(reply: Reply | None, error: BaseException | None) -> None:
 
 Outcome = asyncio.Future[Reply] | ReplyCallback
 _Pending = tuple[Outcome, float]
+"""A call that awaits its reply: where to deliver the result, and the deadline on the event loop's clock."""
 
 
 class _Link(FrameConnection):
@@ -100,6 +101,7 @@ class _Link(FrameConnection):
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
         call = self._channel.pending.pop(request_id, None)
         if call is None:
+            # Request ID 0 carries an error about the connection itself, which the server is about to close.
             if request_id == 0 and status:
                 self.error = decode_error(status, meta)
             # The call has timed out or been cancelled, or this is the reply to a HELLO.
@@ -183,6 +185,7 @@ class Channel:
     def _send(
         self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer], timeout: float, future: Outcome, flush: bool
     ) -> None:
+        """Write a request to the connection, or queue it until there is one, and start its timeout."""
         loop = self._loop
         self._ids = request_id = self._ids + 1
         deadline = loop.time() + timeout
@@ -307,6 +310,7 @@ class Channel:
             self._established(link, token)
 
     def _established(self, link: _Link, token: bytes) -> None:
+        """Authenticate on a new connection, and send the requests that were queued for it."""
         # The connection was lost again before this task ran.
         if link.transport is None:
             self._attempt_failed(link.error or self._unreachable("the connection was closed immediately"), link)
@@ -326,6 +330,7 @@ class Channel:
                         future.set_exception(error)
 
     def _hello(self, link: _Link, token: bytes) -> None:
+        """Present a token. The server handles frames in order, so there is no need to wait for its reply."""
         self._sent_token = token
         self._ids += 1
         link.send(_HELLO, 0, 0, self._ids, _encode({"token": token, "client": self._client}), b"")
@@ -371,6 +376,7 @@ class Channel:
                 future.set_exception(_copy(error))
 
     def _arm(self, at: float) -> None:
+        """Move the channel's only timer to the time `at`."""
         if self._sweeper is not None:
             self._sweeper.cancel()
         self._sweep_at = at
@@ -378,6 +384,7 @@ class Channel:
 
     def _sweep(self) -> None:
         """Fail the calls whose deadline has passed. A single timer serves all calls, which avoids one per call."""
+        # The margin covers a timer that fires slightly before its time.
         now = self._loop.time() + 0.001
         nearest = float("inf")
         late: list[int] = []

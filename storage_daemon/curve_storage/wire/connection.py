@@ -6,6 +6,8 @@ checksum is verified before a frame is acted on.
 
 All frames queued during one iteration of the event loop are written together. Small pieces are joined, and large
 payloads are passed to the transport without a copy.
+
+A frame consists of a fixed header, a "meta" section with the request's parameters, and a payload (see `frame`).
 """
 
 from __future__ import annotations

@@ -1,10 +1,16 @@
-"""The messages with which an MDS stores facts in a copyset, and learns what it contains after a restore."""
+"""The messages with which an MDS stores facts in a copyset, and learns what it contains after a restore.
+
+A copyset is a Raft group of chunkservers or metaservers. The MDS (metadata service) keeps its records in etcd, and a
+restore replaces them with an older backup. The copysets then tell it what has changed since. A segment is the run of
+chunks that the MDS allocates to a volume at once.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 DELETED = (1 << 64) - 1
+"""The fencing epoch of a deleted volume. It is the highest possible one, so all requests are rejected."""
 
 
 class FactsRequest(msgspec.Struct):

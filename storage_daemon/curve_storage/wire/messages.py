@@ -1,6 +1,9 @@
 """The message types of the data plane and the layouts of their meta sections. Integers are little-endian.
 
 Frequent requests, such as chunk I/O and Raft batches, use fixed struct layouts. All others use MessagePack.
+
+A chunk is a fixed-size piece of a volume, and is stored by one copyset (a Raft group of chunkservers). A cluster token
+is the credential of the daemons, as opposed to a client's token for one volume (see `token`).
 """
 
 from __future__ import annotations

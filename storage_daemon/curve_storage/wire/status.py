@@ -59,6 +59,7 @@ _classes: dict[str, type[CurveError]] = {}
 
 
 def status_of(error: CurveError) -> int:
+    """Return the status number of the error's class, or of its nearest base class that has one."""
     for cls in type(error).__mro__:
         number = STATUS.get(getattr(cls, "code", ""))
         if number is not None:
@@ -90,6 +91,7 @@ def build_error(body: ErrorBody, fallback: str = "internal") -> CurveError:
 
 
 def decode_error(status: int, meta: bytes | bytearray | memoryview) -> CurveError:
+    """Rebuild the error in a reply. `status` selects the class if this version does not know the error's code."""
     try:
         body = _decode(meta)
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -1,4 +1,8 @@
-"""The gRPC service for backing up and restoring the metadata. It buffers the transfers that are in progress."""
+"""The gRPC service for backing up and restoring the metadata. It buffers the transfers that are in progress.
+
+Both directions take several calls, which the client links with an ID of its choice. `Backup` downloads an etcd snapshot
+piece by piece. `Stage` uploads key-value pairs, and `Restore` then replaces the metadata with them.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ class MetadataService(Service, rpc.MetadataServicer):
             raise Aborted("the backup has expired, or was started on another MDS", todo="Retry the backup")
         self._keep(request.id)
         async with backup.lock:
+            # The client asks for the next piece or, after a lost reply, for the last one again.
             if request.offset == backup.offset + len(backup.piece):
                 await self._advance(request.id, backup)
             if request.offset != backup.offset or request.id not in self._backups:
@@ -87,6 +92,7 @@ class MetadataService(Service, rpc.MetadataServicer):
             return pb.BackupPiece(data=backup.piece)
 
     async def _advance(self, backup_id: int, backup: _Backup) -> None:
+        """Read the next piece of the snapshot. It is empty at the end. A failure ends the backup."""
         piece = bytearray()
         try:
             while len(piece) < _PIECE_BYTES and (more := await anext(backup.source, None)) is not None:
@@ -94,7 +100,8 @@ class MetadataService(Service, rpc.MetadataServicer):
         except BaseException:
             self._backups.pop(backup_id, None)
             raise
-        backup.offset, backup.piece = backup.offset + len(backup.piece), bytes(piece)
+        backup.offset += len(backup.piece)
+        backup.piece = bytes(piece)
 
     async def Stage(self, request: pb.StageRequest, context: Context[Any, Any]) -> pb.Empty:
         """Buffer part of an uploaded backup in memory, until a `Restore` call writes all of it to etcd."""
@@ -166,14 +173,17 @@ class MetadataService(Service, rpc.MetadataServicer):
         """
         term = await self._confirmed_term(context)
         mds_context = term.context
-        every = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]
-        seen = [f for f in every if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)]
-        for finding in seen:
+        of_kind = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]
+        accepted = [
+            f for f in of_kind if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)
+        ]
+        # Accepting a finding that lists segments gives up their data.
+        for finding in accepted:
             if finding.segments:
                 await term.run(term.restore.give_up_data(finding, time_left(context)))
-        seen = [f for f in seen if not f.segments]
-        for start in range(0, len(seen), MAX_CHANGES):
-            await mds_context.state.commit(delete=seen[start : start + MAX_CHANGES])
+        accepted = [f for f in accepted if not f.segments]
+        for start in range(0, len(accepted), MAX_CHANGES):
+            await mds_context.state.commit(delete=accepted[start : start + MAX_CHANGES])
         return pb.Empty()
 
     async def AdoptFilesystem(self, request: pb.AdoptRequest, context: Context[Any, Any]) -> filesystems_pb2.Access:

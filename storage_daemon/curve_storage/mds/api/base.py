@@ -1,4 +1,9 @@
-"""The base of the gRPC services: each call runs in the current leadership term or fails with NotLeader."""
+"""The base of the gRPC services: each call runs in the current leadership term or fails with NotLeader.
+
+A term is the period during which this instance leads the MDS (metadata service). `LeaderTerm` holds the services that
+exist for that period. After a change of leader or a restore, etcd may hold outdated metadata, so most calls first wait
+until the chunkservers have confirmed that it is current.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The gRPC services for the cluster itself: topology, heartbeats, scheduling and administration."""
+"""The gRPC services for the cluster itself: topology, heartbeats, scheduling and administration.
+
+A chunkserver stores block data on one disk, and a metaserver stores file system metadata. Both register and report
+through the same calls. A copyset is a Raft group of them, whose key is its pool's ID and its own. `base` explains
+terms, and why some calls wait for a confirmed one.
+"""
 
 from __future__ import annotations
 
@@ -270,8 +275,10 @@ class AdminService(Service, rpc.AdminServicer):
         await term.run(
             term.node_liveness.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context))
         )
+        # The new epochs must survive a loss of etcd. A local volume's only disks are on the fenced node.
         entries = filter(None, map(term.context.tables.entries.get, request.volumes))
         await record_facts(term, [each.id for each in entries if not is_local_pool(each.pool)], context)
+        # The caller evicts the node's mounts from their file systems itself, with these tokens.
         found = (term.context.tables.mounts.get(mount_id) for mount_id in request.mounts)
         mounts = [each for each in found if each is not None and each.node == request.node]
         return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})

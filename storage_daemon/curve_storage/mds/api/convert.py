@@ -1,4 +1,9 @@
-"""Convert between the protobuf messages of mds.proto and the internal types of the MDS."""
+"""Convert between the protobuf messages of mds.proto and the internal types of the MDS.
+
+A function that is named after a message, such as `volume` or `pool`, builds that message. `beat`, `replicas` and `mark`
+go the other way, and read a heartbeat. Stored records come from `context.tables`, and what the latest heartbeats have
+reported from `context.monitor`.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +99,7 @@ def _volume_restore(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeRestore | 
 
 
 def _volume_space(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeSpace | None:
+    """Return a volume's disk usage, or None if it has not been measured yet."""
     usage = term.space.ledger.usage(entry.id)
     account = term.space.ledger.account(entry.id)
     if account is None or (usage is None and term.context.tables.allocated(entry.id)):
@@ -194,7 +200,8 @@ def pools(term: LeaderTerm) -> list[pb.Pool]:
     total = Tally(entry.pool for entry in volumes)
     attached = Tally(entry.pool for entry in volumes if (entry.holder or entry.shared) and not entry.deleted_ms)
     for each in described:
-        each.volumes, each.volumes_attached = total[each.name], attached[each.name]
+        each.volumes = total[each.name]
+        each.volumes_attached = attached[each.name]
     return described
 
 
@@ -263,6 +270,7 @@ def copyset(context: MdsContext, record: CopysetRecord) -> pb.Copyset:
 
 
 def servers(context: MdsContext) -> list[pb.ServerInfo]:
+    """Summarize the chunkservers and metaservers that are not retired, by machine and zone."""
     now = context.clock.monotonic()
     found: dict[tuple[str, str], pb.ServerInfo] = {}
     for record in context.tables.chunkservers.values():
@@ -362,6 +370,7 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
 
 
 def mark(message: pb.MetadataMark) -> MetadataMark:
+    """Convert the mark by which a chunkserver shows the newest state of the metadata that it has seen."""
     return MetadataMark(message.cluster_id, message.term, message.stamp, message.chunkservers, message.pools)
 
 

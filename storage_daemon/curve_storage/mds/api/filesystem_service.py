@@ -119,6 +119,7 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:
         known = (await self._confirmed_term(context)).filesystems
         record = known.find(request.name)
+        # A node sees only its own mounts. Without any, it must be one that may mount the file system.
         if node := calling_node():
             own = [each for each in known.mounts(record.id) if each.node == node]
             if not own:
@@ -143,7 +144,11 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         return build_access(term, term.filesystems.find(request.name), with_key=request.with_key)
 
     async def OpenMount(self, request: pb.MountRequest, context: Context[Any, Any]) -> pb.Access:
-        term = await (self._term_for_client if request.again else self._confirmed_term)(context)
+        # A mount that already exists must wait for a restore, instead of concluding that its file system is gone.
+        if request.again:
+            term = await self._term_for_client(context)
+        else:
+            term = await self._confirmed_term(context)
         work = term.filesystems.open_mount(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
         term.node_liveness.record_contact(mount.node)

@@ -1,4 +1,8 @@
-"""Describe which chunkservers hold each volume, and which metaservers hold each file system."""
+"""Describe which chunkservers hold each volume, and which metaservers hold each file system.
+
+A replica set combines the copysets (Raft groups) of a pool that have the same members in the same state. To keep the
+reply small, each volume and file system is a bitmap in which bit N means that it has data in replica set N.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
     monitor = context.monitor
     now = context.clock.monotonic()
     suspects = set(find_suspect_copysets(context.tables, monitor, now))
+    # The key is the pool, the members, the healthy members, and whether the copyset is available.
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
     zones = {pool.id: pool.zones for pool in context.tables.pools.values()}
     async for key, record in cooperatively(list(context.tables.copysets.items()), 200):

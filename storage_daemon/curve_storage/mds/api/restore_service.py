@@ -1,4 +1,9 @@
-"""The gRPC service for instant restores. It translates requests to `mds.volumes.instant_restores`."""
+"""The gRPC service for instant restores. It translates requests to `mds.volumes.instant_restores`.
+
+Such a volume is usable while the snapshotclone service copies its data from a backup. That service calls `Begin`,
+`Open` and `Report`. A client that reads a block which has not arrived yet calls `Fetch`, which the MDS authorizes and
+forwards to the service.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         # Only `call_instance` is used, which keeps a connection to any address and follows renewed certificates.
         self._client = MdsClient([own_address], tls=tls)
         self._active = ""
+        """The address of the active snapshotclone instance, or "" if it must be looked up."""
 
     async def close(self) -> None:
         await self._client.close()
@@ -96,6 +102,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 f"cannot fetch {request.length} bytes at offset {request.offset} of a chunk from the backup: "
                 "the range is empty, too long or extends beyond the chunk"
             )
+        # The service needs the chunk's position in the volume instead of its ID.
         request.chunk = index * CHUNKS_PER_SEGMENT + request.chunk % CHUNKS_PER_SEGMENT
         request.task = entry.pending_restore.task
         try:
