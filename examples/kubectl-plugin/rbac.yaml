@@ -5,7 +5,7 @@ metadata:
   name: kubectl-curve
 rules:
 - apiGroups: [""]
-  resources: [events, nodes, persistentvolumeclaims, persistentvolumes, pods]
+  resources: [events, namespaces, nodes, persistentvolumeclaims, persistentvolumes, pods]
   verbs: [get, list]
 - apiGroups: [operator.curve.io, snapshot.storage.k8s.io, storage.k8s.io]
   resources: ["*"]

@@ -4,6 +4,6 @@
 size of what it reads. Its requests go through a `connection`: `direct` is the one for daemons, with the account that
 `credentials` finds, and `curve_kubectl.proxy` has the plugin's.
 
-`watch_cache` follows all objects of a kind, and `leader_election` elects the active process. `replication` is the
-status of a CurveReplication.
+`selectors` builds the selectors of lists. `watch_cache` follows all objects of a kind, and `leader_election` elects the
+active process. `replication` is the status of a CurveReplication.
 """

@@ -12,10 +12,11 @@ from urllib.parse import quote
 import msgspec
 
 from curve_kube import paging, responses
-from curve_kube.connection import Connection, Request
+from curve_kube.connection import Body, Connection, Request
 from curve_kube.objects import decoding
-from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.meta import KubeObject, Manifest, Resource
 from curve_kube.responses import MAX_OBJECT_BYTES, Expired, Status
+from curve_kube.selectors import EVERYTHING, Selector
 from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.telemetry import logs
@@ -29,6 +30,7 @@ _MAX_NAME_LENGTH: Final = 253
 _MAX_LIST_RESTARTS: Final = 2
 _JSON: Final = "application/json"
 _ONLY_METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+_OBJECT_METADATA: Final = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json"
 
 log = logs.get("curve_kube.client")
 
@@ -96,13 +98,40 @@ class KubeClient:
             return None
         return decoding.parse(body, dict[str, Any])
 
+    async def get_owner(self, api_version: str, kind: str, name: str, namespace: str) -> KubeObject | None:
+        """Return the metadata of the object that an owner reference names, or None if it or its kind does not exist.
+
+        The kind can be any. The version is ignored, because the API server may no longer serve it.
+        """
+        try:
+            resource = await self._discover(api_version.rpartition("/")[0], kind)
+            path = f"{_resource_path(resource, namespace)}/{path_segment(name)}"
+            body = await self._read(Request("GET", path, headers=_headers(_OBJECT_METADATA)))
+        except NotFound:
+            return None
+        return decoding.require_complete(decoding.from_json(KubeObject, body))
+
+    async def _discover(self, group: str, kind: str) -> Resource:
+        """Ask the API server under which names it offers a kind. Raises NotFound."""
+        versions = ["v1"]
+        if group:
+            body = await self._read(Request("GET", f"/apis/{path_segment(group)}", headers=_headers()))
+            versions = [each["groupVersion"] for each in decoding.parse(body, dict[str, Any])["versions"]]
+        for version in versions:
+            body = await self._read(Request("GET", _version_path(version), headers=_headers()))
+            for each in decoding.parse(body, dict[str, Any])["resources"]:
+                # A subresource, such as pods/status, has the kind of its parent.
+                if each["kind"] == kind and "/" not in each["name"]:
+                    return Resource(version, kind, each["name"], each["namespaced"])
+        raise NotFound(f"the API server has no kind {kind!r} in the group {group!r}")
+
     async def list(
         self,
         kind: type[K],
         namespace: str = "",
         *,
-        labels: str = "",
-        fields: str = "",
+        labels: Selector = EVERYTHING,
+        fields: Selector = EVERYTHING,
         strict: bool = False,
         missing_ok: bool = False,
         only_metadata: bool = False,
@@ -129,8 +158,8 @@ class KubeClient:
         kind: type[K],
         namespace: str = "",
         *,
-        labels: str = "",
-        fields: str = "",
+        labels: Selector = EVERYTHING,
+        fields: Selector = EVERYTHING,
         strict: bool = False,
         missing_ok: bool = False,
         only_metadata: bool = False,
@@ -152,8 +181,8 @@ class KubeClient:
         kind: type[KubeObject],
         namespace: str = "",
         *,
-        labels: str = "",
-        fields: str = "",
+        labels: Selector = EVERYTHING,
+        fields: Selector = EVERYTHING,
         missing_ok: bool = False,
     ) -> AsyncIterator[Manifest]:
         """Yield the objects of a kind with all their fields. The arguments are those of `list`."""
@@ -163,13 +192,13 @@ class KubeClient:
             yield names | decoding.parse(body, dict[str, Any])
 
     def list_pages(
-        self, kind: type[KubeObject], namespace: str = "", *, labels: str = ""
+        self, kind: type[KubeObject], namespace: str = "", *, labels: Selector = EVERYTHING
     ) -> AsyncIterator[paging.Page]:
         """Yield the pages of one version of a list, from which a watch can continue. Raises Expired."""
-        return self._pages(kind, namespace, _selectors(labels, ""), _JSON)
+        return self._pages(kind, namespace, _selectors(labels, EVERYTHING), _JSON)
 
     async def watch(
-        self, kind: type[K], namespace: str = "", *, seconds: int, labels: str = "", version: str = ""
+        self, kind: type[K], namespace: str = "", *, seconds: int, labels: Selector = EVERYTHING, version: str = ""
     ) -> AsyncIterator[WatchEvent[K]]:
         """Yield the changes since `version` for the given number of seconds. An object may have a `decode_error`.
 
@@ -179,7 +208,7 @@ class KubeClient:
             Expired: The version is too old.
         """
         path = _collection_path(kind, namespace)
-        query = {**_selectors(labels, ""), "watch": "true", "timeoutSeconds": str(seconds)}
+        query = {**_selectors(labels, EVERYTHING), "watch": "true", "timeoutSeconds": str(seconds)}
         # Without a version, a request for bookmarks would need a feature that older versions of etcd lack.
         if version:
             query |= {"resourceVersion": version, "allowWatchBookmarks": "true"}
@@ -191,10 +220,13 @@ class KubeClient:
                     raise decoding.parse(bytes(event.object), Status).to_error(path)
                 yield WatchEvent(event.type, decode_and_warn(kind, bytes(event.object)))
 
-    async def create(self, kind: type[KubeObject], manifest: Manifest) -> Manifest:
-        """Create an object in the namespace that its manifest names, and return it as it was stored."""
+    async def create(self, kind: type[KubeObject], manifest: Manifest, *, dry_run: bool = False) -> Manifest:
+        """Create an object in the namespace that its manifest names, and return it as it was stored.
+
+        With `dry_run`, the API server only checks that it would accept the object.
+        """
         path = _collection_path(kind, manifest.get("metadata", {}).get("namespace", ""))
-        return await self._change("POST", path, manifest)
+        return await self._change("POST", path, manifest, query={"dryRun": "All"} if dry_run else None)
 
     async def apply(self, kind: type[KubeObject], manifest: Manifest, manager: str) -> Manifest:
         """Apply the manifest server-side, taking over any of its fields that other managers own."""
@@ -231,6 +263,12 @@ class KubeClient:
             changes = {**changes, "metadata": {**changes.get("metadata", {}), "resourceVersion": version}}
         content_type = "application/strategic-merge-patch+json" if strategic else "application/merge-patch+json"
         return await self._change("PATCH", f"{path}/{subresource}" if subresource else path, changes, content_type)
+
+    async def set_status_field(self, kind: type[KubeObject], name: str, namespace: str, key: str, value: Any) -> None:
+        """Replace one field of an object's status as a whole. A merge patch would keep the old entries of its maps."""
+        operations = [{"op": "add", "path": f"/status/{key}", "value": value}]
+        path = subresource_path(kind, name, namespace, "status")
+        await self._change("PATCH", path, operations, "application/json-patch+json")
 
     async def delete(
         self,
@@ -291,7 +329,7 @@ class KubeClient:
         return paging.read_pages(fetch)
 
     async def _change(
-        self, method: str, path: str, body: Manifest, content_type: str = _JSON, query: Mapping[str, str] | None = None
+        self, method: str, path: str, body: Body, content_type: str = _JSON, query: Mapping[str, str] | None = None
     ) -> Manifest:
         headers = {**_headers(), "Content-Type": content_type}
         request = Request(method, path, query or {}, headers, body, self._slow_timeout)
@@ -334,12 +372,25 @@ def path_segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def _collection_path(kind: type[KubeObject], namespace: str) -> str:
-    resource = kind.resource
-    root = "/api/v1" if resource.api_version == "v1" else f"/apis/{resource.api_version}"
+def _version_path(api_version: str) -> str:
+    group, _, version = api_version.rpartition("/")
+    return f"/apis/{path_segment(group)}/{path_segment(version)}" if group else f"/api/{path_segment(version)}"
+
+
+def _resource_path(resource: Resource, namespace: str) -> str:
+    root = _version_path(resource.api_version)
     if namespace and resource.is_namespaced:
-        return f"{root}/namespaces/{path_segment(namespace)}/{resource.plural}"
-    return f"{root}/{resource.plural}"
+        root = f"{root}/namespaces/{path_segment(namespace)}"
+    return f"{root}/{path_segment(resource.plural)}"
+
+
+def _collection_path(kind: type[KubeObject], namespace: str) -> str:
+    return _resource_path(kind.resource, namespace)
+
+
+def subresource_path(kind: type[KubeObject], name: str, namespace: str, subresource: str) -> str:
+    """Return the API path of a subresource, such as a pod's log. Raises NotFound for an impossible name."""
+    return f"{_object_path(kind, name, namespace)}/{path_segment(subresource)}"
 
 
 def _object_path(kind: type[KubeObject], name: str, namespace: str) -> str:
@@ -351,7 +402,7 @@ def _path_of(kind: type[KubeObject], manifest: Manifest) -> str:
     return _object_path(kind, metadata["name"], metadata.get("namespace", ""))
 
 
-def _selectors(labels: str, fields: str) -> dict[str, str]:
+def _selectors(labels: Selector, fields: Selector) -> dict[str, str]:
     return {key: value for key, value in (("labelSelector", labels), ("fieldSelector", fields)) if value}
 
 

@@ -12,6 +12,9 @@ from curve_kube.objects.meta import Manifest
 if TYPE_CHECKING:
     import aiohttp
 
+Body = Manifest | list[Manifest]
+"""The JSON of a request: an object, or the operations of a JSON patch."""
+
 
 @dataclass(frozen=True)
 class Request:
@@ -26,7 +29,7 @@ class Request:
     path: str
     query: Mapping[str, str] = field(default_factory=dict)
     headers: Mapping[str, str] = field(default_factory=dict)
-    body: Manifest | None = None
+    body: Body | None = None
     read_timeout: float | None = None
     watch_seconds: int = 0
 

@@ -9,6 +9,7 @@ from typing import Final, Generic, TypeVar
 from curve_kube.client import KubeClient, decode_and_warn
 from curve_kube.objects.meta import KubeObject
 from curve_kube.responses import Expired
+from curve_kube.selectors import EVERYTHING, Selector
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.telemetry import logs
@@ -55,7 +56,7 @@ class WatchCache(Generic[K, S]):
         on_change: Callable[[], None],
         *,
         namespace: str = "",
-        labels: str = "",
+        labels: Selector = EVERYTHING,
         watch_seconds: int = WATCH_SECONDS,
     ) -> None:
         self._kube = kube

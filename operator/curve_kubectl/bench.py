@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from rich.console import Group
-from rich.text import Text
 
 from curve_kube.objects.storage import StorageClass
 from curve_kubectl import probe, probe_pod
@@ -81,5 +80,5 @@ def render(result: dict[str, Any]) -> Group:
     """Render the results of the I/O benchmarks for the terminal."""
     syncs = result["disk_sync_seconds"].values()
     latency = f"{format_latency(min(syncs))} to {format_latency(max(syncs))}" if syncs else "unknown"
-    footer = f"\nThe pod ran on {result['node']}. The mean sync latency of Curve's disks was {latency}."
-    return Group(table(result["jobs"], _COLUMNS), Text(footer))
+    footer = f"The pod ran on {result['node']}. The mean sync latency of Curve's disks was {latency}."
+    return Group(table(result["jobs"], _COLUMNS), "", footer)

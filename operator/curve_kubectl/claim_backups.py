@@ -112,11 +112,6 @@ def format_time(time: datetime) -> str:
     return f"{time:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def printable(text: object) -> str:
-    """Return untrusted text in a form that cannot control a terminal."""
-    return "".join(each if each.isprintable() else "?" for each in str(text)[:500])
-
-
 def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimBackup], list[str]]:
     """Return the usable backups of PVCs in the output of `curve backup list`, oldest first, and warnings on others."""
     found = []

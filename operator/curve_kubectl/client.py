@@ -1,7 +1,7 @@
-"""Act with the user's kubeconfig: read objects, run kubectl, and find Curve's namespace and pods.
+"""Act with the user's kubeconfig: read and change objects, run commands in pods, and find Curve's namespace and pods.
 
-Objects are read by the `KubeClient` of the daemons, through `kubectl proxy`. `exec` and most changes are kubectl
-commands.
+Objects are read and changed by the `KubeClient` of the daemons, through `kubectl proxy`. Their names therefore never
+appear on a command line.
 """
 
 from __future__ import annotations
@@ -9,25 +9,26 @@ from __future__ import annotations
 import asyncio
 import builtins
 import json
-import re
-import subprocess
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
-from curve_kube.objects.core import Event
+from curve_kube.objects.catalog import kind_of
+from curve_kube.objects.core import Event, Namespace
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.pods import Pod, PodTemplate
 from curve_kube.objects.workloads import Deployment
-from curve_kubectl.proxy import ProxyConnection, ProxyProcess
+from curve_kube.selectors import EVERYTHING, Selector
+from curve_kubectl import processes
+from curve_kubectl.processes import Container, ProxyProcess
+from curve_kubectl.proxy import ProxyConnection
 from curve_operator import inventory, names, own_pods
 from curve_storage.errors import (
-    Aborted,
-    AlreadyExists,
-    CurveError,
     DeadlineExceeded,
     InvalidArgument,
     NotFound,
@@ -41,19 +42,8 @@ K = TypeVar("K", bound=KubeObject)
 DEFAULT_NAMESPACE = "curve-system"
 
 Curve = Callable[..., Any]
-"""Runs a `curve` command with these arguments, and returns its JSON output."""
-
-_ERRORS: dict[str, type[CurveError]] = {
-    "(Forbidden)": PermissionDenied,
-    "must be logged in": PermissionDenied,
-    "(NotFound)": NotFound,
-    "(AlreadyExists)": AlreadyExists,
-    "(Conflict)": Aborted,
-    "doesn't have a resource type": NotFound,
-    "Unable to connect": Unavailable,
-    "was refused": Unavailable,
-}
-"""The exception for each phrase in kubectl's error output. Its exit status does not tell errors apart."""
+"""Runs a `curve` command with these arguments, and returns its JSON output. Pass values through `operand`."""
+_DELETION_POLL_SECONDS = 0.2
 
 
 class _SharedProxy:
@@ -93,7 +83,7 @@ class Kubectl:
 
     def for_claims(self) -> Kubectl:
         """Return a client for the user's own namespace, which by default is that of the kubeconfig context."""
-        namespace = self._claim_namespace or self.run("config", "view", "--minify", "--output=jsonpath={..namespace}")
+        namespace = self._claim_namespace or processes.read_default_namespace(self.options)
         return self.in_namespace(namespace or "default")
 
     def in_namespace(self, namespace: str) -> Kubectl:
@@ -102,35 +92,15 @@ class Kubectl:
         other._proxy = self._proxy
         return other
 
-    def command(self, *arguments: str) -> builtins.list[str]:
-        """Return the complete command line for a call."""
-        return ["kubectl", *self.options, f"--namespace={self.namespace}", *arguments]
-
-    def run(self, *arguments: str, stdin: str = "", timeout: float = 60.0) -> str:
-        """Return the output of a call. Raises a CurveError if it fails or takes more than `timeout` seconds."""
-        where = f"kubectl {arguments[0]}"
-        command = self.command(*arguments)
-        try:
-            done = subprocess.run(command, input=stdin, capture_output=True, errors="replace", timeout=timeout)
-        except FileNotFoundError:
-            raise CurveError("cannot find kubectl", todo="Install it in a directory on PATH") from None
-        except subprocess.TimeoutExpired:
-            raise DeadlineExceeded(f"kubectl has not finished within {timeout:g} seconds", where=where) from None
-        if done.returncode:
-            kind = next((kind for phrase, kind in _ERRORS.items() if phrase in done.stderr), CurveError)
-            # The cause is at the end, after kubectl's retries or a traceback.
-            lines = [line for line in done.stderr.splitlines() if re.search(r"\w", line) and "exit code" not in line]
-            raise kind(lines[-1].strip("│ ") if lines else f"exit status {done.returncode}", where=where)
-        return done.stdout
+    def execute(self, container: Container, command: Sequence[str], *, stdin: str = "", timeout: float = 60.0) -> str:
+        """Run a command in a container, and return its output. It must end within `timeout` seconds."""
+        return processes.execute(self.options, container, command, stdin, timeout)
 
     def start_proxy(self) -> str:
         """Start `kubectl proxy` unless it is running, and return its socket."""
         with self._proxy.lock:
             if self._proxy.process is None or not self._proxy.process.is_running:
-                # The proxy starts even if the API server is unreachable, and would not tell why its requests fail.
-                # Any namespace will do, and finding Curve's own needs the proxy.
-                self.in_namespace(DEFAULT_NAMESPACE).run("get", "--raw=/version")
-                self._proxy.process = ProxyProcess(["kubectl", *self.options])
+                self._proxy.process = ProxyProcess(self.options)
             return self._proxy.process.socket
 
     def stop_proxy(self) -> None:
@@ -162,21 +132,71 @@ class Kubectl:
         namespace = self.namespace
         return self.call(lambda kube: kube.get_manifest(kind, name, namespace))
 
-    def list(self, kind: type[K], *, labels: str = "") -> builtins.list[K]:
+    def list(self, kind: type[K], *, labels: Selector = EVERYTHING) -> builtins.list[K]:
         """Return the objects of a kind. Raises MalformedObject, because commands act on what the objects lack."""
         namespace = self.namespace
         return self.call(lambda kube: kube.list_all(kind, namespace, labels=labels, strict=True))
 
-    def list_events(self, fields: str) -> builtins.list[Event]:
-        """Return the events that match a field selector, the one that happened last at the end."""
+    def list_events(self, fields: Mapping[str, str]) -> builtins.list[Event]:
+        """Return the events whose fields have these values, the one that happened last at the end."""
         namespace = self.namespace
-        events = self.call(lambda kube: kube.list_all(Event, namespace, fields=fields))
+        events = self.call(lambda kube: kube.list_all(Event, namespace, fields=selectors.match_fields(fields)))
         return sorted(events, key=lambda event: event.last_timestamp or event.event_time or "")
+
+    def read_log(self, pod: str, container: str, *, lines: int) -> str:
+        """Return the last lines of a container's log."""
+        namespace = self.namespace
+        socket = self.start_proxy()
+
+        async def read() -> str:
+            async with ProxyConnection(socket) as connection:
+                return await connection.read_log(namespace, pod, container, previous=False, lines=lines)
+
+        return asyncio.run(read())
+
+    def create(self, manifest: Manifest, *, dry_run: bool = False) -> None:
+        """Create an object. If its kind has namespaces, it goes into this client's, whatever the manifest says."""
+        kind = kind_of(manifest)
+        if kind.resource.is_namespaced:
+            manifest = manifest | {"metadata": manifest["metadata"] | {"namespace": self.namespace}}
+        self.call(lambda kube: kube.create(kind, manifest, dry_run=dry_run))
+
+    def ensure_namespace(self) -> None:
+        """Create this client's namespace unless it exists."""
+        if self.get(Namespace, self.namespace) is None:
+            self.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace}})
+
+    def patch(self, kind: type[KubeObject], name: str, changes: Manifest) -> None:
+        """Apply a JSON merge patch to an object."""
+        namespace = self.namespace
+        self.call(lambda kube: kube.patch(kind, name, namespace, changes))
+
+    def annotate(self, item: KubeObject, annotations: Mapping[str, str]) -> None:
+        """Add annotations to an object, or replace their values."""
+        self.patch(type(item), item.name, {"metadata": {"annotations": dict(annotations)}})
+
+    def delete(self, kind: type[KubeObject], name: str) -> None:
+        """Begin to delete an object, if it exists."""
+        namespace = self.namespace
+        self.call(lambda kube: kube.delete(kind, name, namespace))
+
+    def wait_until_deleted(self, kind: type[KubeObject], name: str, seconds: float) -> None:
+        """Wait until the deletion of an object has finished. Raises DeadlineExceeded."""
+        deadline = time.monotonic() + seconds
+        # An object that is not being deleted is a new one of the same name.
+        while (found := self.get(kind, name)) and found.is_deleting:
+            if time.monotonic() >= deadline:
+                raise DeadlineExceeded(
+                    f"the deletion of the {kind.resource.kind} {name} has not finished within {seconds:g} seconds",
+                    todo="Check its finalizers, and repeat the command",
+                )
+            time.sleep(_DELETION_POLL_SECONDS)
 
     def list_driver_pods(self) -> builtins.list[Pod]:
         """Return the pods of the CSI drivers, the volume hosts and the keepers."""
         namespace = self.namespace
-        return self.call(lambda kube: own_pods.list_own(kube, namespace, f"{names.LABEL_NAME}=curve-csi"))
+        labels = selectors.match_labels({names.LABEL_NAME: "curve-csi"})
+        return self.call(lambda kube: own_pods.list_own(kube, namespace, labels))
 
     def find_controller_template(self) -> PodTemplate | None:
         """Return the pod template of the CSI controller, or None if it is not installed.
@@ -188,11 +208,11 @@ class Kubectl:
 
     def in_controller(self, pods: Sequence[Pod]) -> Curve:
         """Return a function that runs `curve` in a CSI controller among `pods`. Raises Unavailable if none runs."""
-        prefix = ("exec", *self.choose_container(pods), "--", "curve")
-        return lambda *arguments: json.loads(self.run(*prefix, *arguments, "--output=json", timeout=300))
+        container = self.choose_container(pods)
+        return lambda *words: json.loads(self.execute(container, ["curve", *words, "--output=json"], timeout=300))
 
-    def choose_container(self, pods: Sequence[Pod], node: str = "") -> tuple[str, str]:
-        """Return the arguments of `kubectl exec` for a running CSI controller, or for the volume host of `node`.
+    def choose_container(self, pods: Sequence[Pod], node: str = "") -> Container:
+        """Return the container of a running CSI controller, or of the volume host of `node`.
 
         Raises:
             Unavailable: `pods` contains no such pod.
@@ -213,4 +233,4 @@ class Kubectl:
             )
         # A pod on a failed node still counts as running, but is not ready.
         best = max(running, key=lambda pod: (pod.is_ready, not pod.is_deleting))
-        return best.name, f"--container={container}"
+        return Container(best.name, container, self.namespace)

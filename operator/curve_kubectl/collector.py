@@ -93,7 +93,7 @@ class Collector:
     def _ask_mds(self) -> ClusterState:
         try:
             container = self.kubectl.choose_container(self.pods)
-            return bundle.decode_state(self.kubectl.run("exec", *container, "--", "curve", "state"))
+            return bundle.decode_state(self.kubectl.execute(container, ["curve", "state"]))
         except CurveError as error:
             return assemble.without_mds(time.time(), f"cannot run `curve state` in the cluster: {error}")
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from typing import Annotated
 from urllib.parse import quote
 
 import typer
 
+from curve_kube import selectors
 from curve_kube.objects.core import Service
+from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
 from curve_operator import names
+from curve_storage.cli.terminal import say
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 
@@ -30,22 +32,21 @@ def open_dashboard(
     account = service_account or names.dashboard_viewer(cluster)
     token = read_own_token(kubectl) if own_token else create_token(kubectl, account)
     # The API server's service proxy is no alternative, because it removes the Authorization header.
-    forward = ("port-forward", f"service/{names.dashboard_name(cluster)}", f"{port or ''}:{names.DASHBOARD_PORT}")
-    with subprocess.Popen(kubectl.command(*forward), stdout=subprocess.PIPE, text=True) as process:
-        try:
-            for line in process.stdout or ():
-                if address := re.match(r"Forwarding from (127\.0\.0\.1:\d+)", line):
-                    typer.echo("Open this link. Press Ctrl+C when you are done.", err=True)
-                    typer.echo(f"http://{address[1]}/login#token={quote(token, safe='')}")
-        except KeyboardInterrupt:
-            return
-        finally:
-            process.terminate()
+    service = names.dashboard_name(cluster)
+    remote = names.DASHBOARD_PORT
+    try:
+        with processes.forward_port(kubectl.options, kubectl.namespace, service, local=port, remote=remote) as output:
+            for line in output:
+                if address := re.match(rb"Forwarding from (127\.0\.0\.1:\d+)", line):
+                    say("Open this link. Press Ctrl+C when you are done.", err=True)
+                    say(f"http://{address[1].decode()}/login#token={quote(token, safe='')}")
+    except KeyboardInterrupt:
+        return
     raise Unavailable("the connection to the dashboard has ended", todo="Check its pod, and run the command again")
 
 
 def _find_cluster(kubectl: Kubectl) -> str:
-    selector = f"{names.LABEL_NAME}={names.APPLICATION},{names.LABEL_COMPONENT}={names.DASHBOARD}"
+    selector = selectors.match_labels({names.LABEL_NAME: names.APPLICATION, names.LABEL_COMPONENT: names.DASHBOARD})
     services = kubectl.list(Service, labels=selector)
     if not services:
         raise NotFound(
@@ -57,8 +58,8 @@ def _find_cluster(kubectl: Kubectl) -> str:
 
 def create_token(kubectl: Kubectl, account: str) -> str:
     namespace, _, name = account.rpartition("/")
-    options = (f"--namespace={namespace or kubectl.namespace}", f"--audience={names.DASHBOARD_AUDIENCE}")
-    return kubectl.run("create", "token", name, *options, "--duration=8h").strip()
+    namespace = namespace or kubectl.namespace
+    return processes.create_token(kubectl.options, namespace, name, audience=names.DASHBOARD_AUDIENCE, hours=8)
 
 
 def read_own_token(kubectl: Kubectl) -> str:
@@ -67,7 +68,7 @@ def read_own_token(kubectl: Kubectl) -> str:
     from kubernetes.client import Configuration
     from kubernetes.config import load_kube_config_from_dict
 
-    kubeconfig = json.loads(kubectl.run("config", "view", "--minify", "--flatten", "--output=json"))
+    kubeconfig = json.loads(processes.read_kubeconfig(kubectl.options))
     loaded = Configuration()
     load_kube_config_from_dict(kubeconfig, client_configuration=loaded, persist_config=False)  # type: ignore[no-untyped-call]
     if not (header := loaded.api_key.get("BearerToken")):

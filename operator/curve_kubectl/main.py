@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -14,7 +13,19 @@ from rich.console import Group
 
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolumeClaim
-from curve_kubectl import bench, dashboard, options, preflight, probe_pod, replication, restore, status, support, trash
+from curve_kubectl import (
+    bench,
+    dashboard,
+    options,
+    preflight,
+    probe_pod,
+    processes,
+    replication,
+    restore,
+    status,
+    support,
+    trash,
+)
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import Collector
 from curve_kubectl.migrate.command import migrate_claims
@@ -45,6 +56,8 @@ ImageOption = Annotated[str, typer.Option(help="The Curve image. Default: the in
 PullSecretOption = Annotated[list[str] | None, typer.Option(help="A Secret for pulling the image. Repeatable.")]
 StartOption = Annotated[float, typer.Option("--timeout", min=0, help="Seconds to wait for a pod to start.")]
 _START_SECONDS = 180.0
+_STANDARD_OUTPUT = ("-", "/dev/stdout")
+"""The file names with which a command, such as `metadata backup`, writes a file to standard output."""
 
 
 def _sample(kubectl: Kubectl, seconds: float) -> list[ClusterState]:
@@ -243,13 +256,11 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
 
 
 def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
-    """Replace this process with `kubectl exec`, which takes over the standard streams and the exit status."""
+    """Run `curve` in a pod with this program's standard streams, and exit with its status."""
     container = kubectl.choose_container(kubectl.list_driver_pods(), node)
-    # Nothing could end the proxy after this process has been replaced.
     kubectl.stop_proxy()
-    # A terminal would corrupt binary data, and would mix errors into the output.
-    terminal = ["--tty"] if all(map(os.isatty, (0, 1, 2))) else []
-    os.execvp("kubectl", kubectl.command("exec", "--stdin", *terminal, *container, "--", "curve", *arguments))
+    is_binary = any(word.rpartition("=")[2] in _STANDARD_OUTPUT for word in arguments)
+    sys.exit(processes.execute_interactively(kubectl.options, container, ["curve", *arguments], is_binary=is_binary))
 
 
 def _dispatch() -> None:

@@ -14,6 +14,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from curve_kube import selectors
 from curve_kube.objects.core import Node
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
@@ -75,7 +76,8 @@ Survey = Mapping[str, NodeFacts | CurveError]
 
 def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, directory: str, timeout: float) -> Survey:
     """Inspect the selected Linux nodes from privileged pods, which must start within `timeout` seconds."""
-    nodes = kubectl.list(Node, labels=",".join(filter(None, ["kubernetes.io/os!=windows", selector])))
+    not_windows = selectors.match_expression("kubernetes.io/os", "NotIn", ["windows"])
+    nodes = kubectl.list(Node, labels=selectors.match_all(not_windows, selectors.from_command_line(selector)))
     ready = [node.name for node in nodes if node.is_ready]
     if not ready:
         raise NotFound("no ready Linux node was found", todo="Check `kubectl get nodes` and --selector")
@@ -119,7 +121,7 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
         pod = probe_pod.wait_until_running(kubectl, name, deadline)
         facts = probe_pod.call(kubectl, name, probe.inspect_node, 60, directory=directory)
         before = time.time()
-        clock = float(kubectl.run("exec", name, "--", "date", "+%s.%N"))
+        clock = float(kubectl.execute(probe_pod.container_of(kubectl, name), ["date", "+%s.%N"]))
         after = time.time()
     except CurveError as error:
         return error
@@ -222,10 +224,11 @@ def render(checks: Sequence[Check], values: Mapping[str, Any]) -> Group:
     all_nodes = {check.node for check in checks if check.node}
     table = Table("RESULT", "CHECK", "NODES", "FOUND", box=None, pad_edge=False)
     for (result, name, remedy), group in groups.items():
-        found = names.abbreviate(list(dict.fromkeys(each.detail for each in group))) + (
-            f"\n→ {remedy}" if remedy else ""
-        )
+        found = [names.abbreviate(list(dict.fromkeys(each.detail for each in group)))]
+        if remedy:
+            found.append(f"→ {remedy}")
         nodes = [each.node for each in group]
         where = "all" if set(nodes) == all_nodes else names.abbreviate(nodes)
-        table.add_row(Text(result, styles[result]), name, where, Text(found))
-    return Group(table, Text(f"\n# Values for charts/curve\n{yaml.safe_dump(values)}" if values else ""))
+        table.add_row(Text(result, styles[result]), name, where, Group(*found))
+    lines = ["# Values for charts/curve", *yaml.safe_dump(values).splitlines()] if values else []
+    return Group(table, "", *lines)

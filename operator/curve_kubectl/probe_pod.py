@@ -13,8 +13,10 @@ from typing import Any
 from curve_kube.objects.pods import Pod
 from curve_kubectl import probe
 from curve_kubectl.client import Kubectl
+from curve_kubectl.processes import Container
 from curve_operator import inventory, names
 from curve_storage.errors import DeadlineExceeded, InvalidArgument
+from curve_storage.untrusted import operand
 
 _LIFETIME_SECONDS = 3600
 """The time after which a pod stops if the plugin could not delete it."""
@@ -48,15 +50,17 @@ def create(kubectl: Kubectl, purpose: str, specs: Sequence[dict[str, Any]]) -> I
     run = f"curve-{purpose}-{secrets.token_hex(3)}"
     labels = {names.LABEL_NAME: f"curve-{purpose}", names.LABEL_INSTANCE: run}
     pods = {f"{run}-{index}": spec for index, spec in enumerate(specs)}
-    documents = [
-        json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})
-        for name, spec in pods.items()
-    ]
+    attempted = []
     try:
-        kubectl.run("create", "--filename=-", "--validate=false", stdin="\n".join(documents))
+        for name, spec in pods.items():
+            # A request that fails or is interrupted may still create its pod.
+            attempted.append(name)
+            metadata = {"name": name, "labels": labels}
+            kubectl.create({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
         yield list(pods)
     finally:
-        kubectl.run("delete", "pods", f"--selector={names.LABEL_INSTANCE}={run}", "--wait=false")
+        for name in attempted:
+            kubectl.delete(Pod, name)
 
 
 def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
@@ -66,7 +70,7 @@ def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
         if pod.status.phase == "Running":
             return pod
         if pod.status.phase == "Failed" or time.monotonic() >= deadline:
-            warnings = kubectl.list_events(f"type=Warning,involvedObject.name={name}")
+            warnings = kubectl.list_events({"type": "Warning", "involvedObject.name": name})
             cause = "; ".join(each.message for each in warnings) or inventory.find_problem(pod)
             raise DeadlineExceeded(
                 f"the pod {name} did not start: {cause}", todo="Check the image and the node, or raise --timeout"
@@ -76,7 +80,12 @@ def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
 
 def call(kubectl: Kubectl, name: str, function: Callable[..., Any], timeout: float, **arguments: Any) -> Any:
     """Run one of the node inspection or benchmark functions of `probe` inside a pod, and return its result."""
-    command = ("python3", "-", function.__name__, json.dumps(arguments))
+    command = ["python3", "-", operand(function.__name__), operand(json.dumps(arguments))]
     return json.loads(
-        kubectl.run("exec", "--stdin", name, "--", *command, stdin=inspect.getsource(probe), timeout=timeout)
+        kubectl.execute(container_of(kubectl, name), command, stdin=inspect.getsource(probe), timeout=timeout)
     )
+
+
+def container_of(kubectl: Kubectl, name: str) -> Container:
+    """Return the only container of a temporary pod."""
+    return Container(name, "probe", kubectl.namespace)

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
-import subprocess
-import tempfile
 import time
-import weakref
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Self
 
 import aiohttp
 
 from curve_kube import responses
+from curve_kube.client import subresource_path
 from curve_kube.connection import Request
+from curve_kube.objects.pods import Pod
 from curve_storage.errors import Unavailable
 
 _API_TIMEOUT_SECONDS = 30
@@ -24,39 +22,6 @@ _SCRAPE_TIMEOUT_SECONDS = 10
 _MAX_REQUESTS = 32
 _DATA_CHANNEL = 0
 _ERROR_CHANNEL = 1
-
-
-class ProxyProcess:
-    """A running `kubectl proxy`. It ends at `stop`, and otherwise with this object or this program.
-
-    Attributes:
-        socket: The path of its Unix socket.
-    """
-
-    def __init__(self, kubectl: Sequence[str]) -> None:
-        """Start the proxy with the command line `kubectl`, and wait until it listens. Raises Unavailable."""
-        # On a TCP port, the proxy would lend the user's credentials to everyone on this computer.
-        directory = tempfile.mkdtemp()
-        self.socket = f"{directory}/api"
-        command = [*kubectl, "proxy", f"--unix-socket={self.socket}", "--append-server-path"]
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        )
-        self.stop = weakref.finalize(self, _stop, self._process, directory)
-        assert self._process.stdout is not None
-        if not self._process.stdout.readline():
-            self.stop()
-            raise Unavailable("cannot start `kubectl proxy`", todo="Run it to see the cause")
-
-    @property
-    def is_running(self) -> bool:
-        return self._process.poll() is None
-
-
-def _stop(process: subprocess.Popen[bytes], directory: str) -> None:
-    with process:
-        process.kill()
-    shutil.rmtree(directory, ignore_errors=True)
 
 
 class ProxyConnection:
@@ -80,14 +45,19 @@ class ProxyConnection:
         async with (
             self._request(request.path, request.watch_seconds + _API_TIMEOUT_SECONDS),
             self._session.request(
-                request.method, request.path, params=request.query, headers=request.headers, json=request.body
+                request.method,
+                request.path,
+                params=request.query,
+                headers=request.headers,
+                json=request.body,
+                allow_redirects=False,
             ) as response,
         ):
             yield response
 
     async def read_log(self, namespace: str, pod: str, container: str, *, previous: bool, lines: int) -> str:
         """Return the last lines of a container's log, or with `previous` of its run before the latest restart."""
-        path = f"/api/v1/namespaces/{namespace}/pods/{pod}/log"
+        path = subresource_path(Pod, pod, namespace, "log")
         query = {"container": container, "previous": str(int(previous)), "tailLines": str(lines)}
         async with self.send(Request("GET", path, query)) as response:
             await responses.check_status(response, path)
@@ -99,12 +69,12 @@ class ProxyConnection:
         This uses port forwarding, which connects from inside the pod. NetworkPolicies would block the API server's pod
         proxy, which connects over the network.
         """
-        path = f"/api/v1/namespaces/{namespace}/pods/{pod}/portforward?ports={port}"
+        path = subresource_path(Pod, pod, namespace, "portforward")
         received = 0.0
         channels = {_DATA_CHANNEL: bytearray(), _ERROR_CHANNEL: bytearray()}
         async with (
             self._request(f"port forwarding to {pod}", _SCRAPE_TIMEOUT_SECONDS),
-            self._session.ws_connect(path, protocols=["v4.channel.k8s.io"]) as socket,
+            self._session.ws_connect(path, params={"ports": port}, protocols=["v4.channel.k8s.io"]) as socket,
         ):
             # With HTTP/1.0, the response is not chunked and ends with the connection.
             await socket.send_bytes(bytes([_DATA_CHANNEL]) + b"GET /metrics HTTP/1.0\r\n\r\n")

@@ -6,37 +6,35 @@ itself creates and deletes PVCs, with the user's permissions. It continues when 
 
 from __future__ import annotations
 
-import json
-import sys
 import time
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 from rich.console import Console
 
 from curve_kube.objects.access import ValidatingAdmissionPolicyBinding
-from curve_kube.objects.core import Namespace
 from curve_kube.objects.custom import CurveCluster, CurveReplication
 from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass, VolumeAttributesClass
 from curve_kube.objects.workloads import Deployment
 from curve_kube.replication import Action, ClaimStatus, Request, SiteStatus
 from curve_kubectl import claim_backups, restore
-from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
 from curve_kubectl.options import OutputOption
 from curve_operator import names
 from curve_storage.cli.output import Column, Format, show, table
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.cli.terminal import say
+from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.telemetry.claims import NOT_PRIMARY
 
 app = typer.Typer(help="Fail over to a standby site and back, and test that with drills.", no_args_is_help=True)
 
 POLL_SECONDS = 2.0
-_RESOURCE = f"curvereplications.{names.GROUP}"
+_DELETION_SECONDS = 60.0
 _COLUMNS = (
     Column("PVC", lambda row: row["name"]),
     Column("DATA", lambda row: row["data"]),
@@ -81,14 +79,12 @@ class _Operation:
     def _report(self, text: str) -> None:
         if text not in self._reported:
             self._reported.add(text)
-            print(printable(text), file=sys.stderr)
+            say(text, err=True)
 
     def _pause(self, reason: str) -> None:
         self._report(reason)
         if time.monotonic() >= self._deadline:
-            raise DeadlineExceeded(
-                f"the operation has not finished: {printable(reason)}", todo="Repeat the command to finish it"
-            )
+            raise DeadlineExceeded(f"the operation has not finished: {reason}", todo="Repeat the command to finish it")
         time.sleep(POLL_SECONDS)
 
     def request(self, action: Action, *, force: bool = False, namespace: str = "") -> tuple[SiteStatus, Request]:
@@ -100,14 +96,17 @@ class _Operation:
         elif last and last.is_running and action == "Drill":
             raise FailedPrecondition(f"cannot start a drill: `{last.action.lower()}` is running", todo="Wait for it")
         else:
-            patch = json.dumps([{"op": "add", "path": "/status/request", "value": wanted.model_dump(by_alias=True)}])
-            self._kubectl.run("patch", _RESOURCE, self._name, "--subresource=status", "--type=json", f"--patch={patch}")
+            namespace_of_curve = self._kubectl.namespace
+            value = wanted.model_dump(by_alias=True)
+            self._kubectl.call(
+                lambda kube: kube.set_status_field(CurveReplication, self._name, namespace_of_curve, "request", value)
+            )
         while True:
             status = self._read_status()
             if (current := status.request) is None or current.id != wanted.id:
                 raise FailedPrecondition("another command for the replication has replaced this one", where=self._name)
             if current.state == "Failed":
-                raise FailedPrecondition(f"cannot {action.lower()} {self._name}: {printable(current.message)}")
+                raise FailedPrecondition(f"cannot {action.lower()} {self._name}: {current.message}")
             if current.state == "Done":
                 return status, current
             is_new = current.state == "New"
@@ -118,8 +117,7 @@ class _Operation:
     def ensure_namespace(self, namespace: str) -> Kubectl:
         """Create a namespace unless it exists, and return a client for it."""
         user = self._kubectl.in_namespace(namespace)
-        if user.get(Namespace, namespace) is None:
-            user.run("create", "namespace", namespace)
+        user.ensure_namespace()
         return user
 
     def bind_claims(self, user: Kubectl, point: str | None) -> None:
@@ -197,7 +195,7 @@ class _Operation:
                     todo=f"Use --class {old}=NAME",
                 )
             manifest["spec"]["storageClassName"] = name
-            user.run("create", "--filename=-", stdin=json.dumps(manifest))
+            user.create(manifest)
             return True
         wanted = claim.spec.volume_attributes_class_name
         if wanted and all(each.name != wanted for each in user.list(VolumeAttributesClass)):
@@ -209,10 +207,12 @@ class _Operation:
             if not (node := restore.choose_node(user, storage_class)):
                 self._report(f"the PVC {entry.name} gets its data when a pod uses it")
                 return False
-            user.run("annotate", "pvc", entry.name, f"{SELECTED_NODE}={node}")
+            # The scheduler may have chosen a node in the meantime, which must not be replaced.
+            metadata = {"annotations": {SELECTED_NODE: node}, "resourceVersion": claim.metadata.resource_version}
+            with suppress(Aborted):
+                user.patch(PersistentVolumeClaim, claim.name, {"metadata": metadata})
         elif storage_class and _RETRY not in annotations:
-            provisioner = f"{_PROVISIONER}={storage_class.provisioner}"
-            user.run("annotate", "--overwrite", "pvc", entry.name, f"{_RETRY}=promoted", provisioner)
+            user.annotate(claim, {_RETRY: "promoted", _PROVISIONER: storage_class.provisioner})
         return True
 
     def _is_local(self, storage_class: StorageClass) -> bool:
@@ -222,7 +222,7 @@ class _Operation:
         return any(each["name"] == name and each.get("local") for each in pools)
 
     def _report_events(self, user: Kubectl, claims: Sequence[PersistentVolumeClaim]) -> None:
-        events = user.list_events("reason=ProvisioningFailed")
+        events = user.list_events({"reason": "ProvisioningFailed"})
         messages = {each.involved_object.uid: each.message for each in events}
         for claim in claims:
             message = messages.get(claim.uid, "").rpartition("desc = ")[2]
@@ -236,9 +236,9 @@ def _warn_if_unprotected(kubectl: Kubectl) -> None:
     try:
         kubectl.require(ValidatingAdmissionPolicyBinding, f"{kubectl.namespace}-curve-replicated-pvc-deletion")
     except NotFound:
-        print(_UNPROTECTED, file=sys.stderr)
+        say(_UNPROTECTED, err=True)
     except CurveError as error:
-        print(f"Warning: cannot check that replicated PVCs are protected from deletion: {error}", file=sys.stderr)
+        say(f"Warning: cannot check that replicated PVCs are protected from deletion: {error}", err=True)
 
 
 def _render_claims(out: Console, entries: Sequence[ClaimStatus], point: str | None) -> None:
@@ -250,27 +250,27 @@ def _render_claims(out: Console, entries: Sequence[ClaimStatus], point: str | No
         out.print(table(rows, _COLUMNS))
     for each in entries:
         if each.message:
-            print(f"PVC {each.name}: {printable(each.message)}")
+            say(f"PVC {each.name}: {each.message}")
 
 
 def _render_status(out: Console, resources: Sequence[CurveReplication]) -> None:
     if not resources:
-        print("There are no CurveReplications.")
+        say("There are no CurveReplications.")
     for resource in resources:
         status = SiteStatus.model_validate(resource.status)
         role = status.role or "no role"
         point = status.last_sync_time
-        print(f"{resource.name}: {role}, {status.phase}, last point {point or 'none'}")
+        say(f"{resource.name}: {role}, {status.phase}, last point {point or 'none'}")
         if status.message and not status.message.startswith("PVC "):
-            print(printable(status.message))
+            say(status.message)
         _render_claims(out, status.claims, point)
         if status.request and status.request.is_running:
-            print(f"Running: {status.request.action.lower()} {printable(status.request.message)}")
+            say(f"Running: {status.request.action.lower()} {status.request.message}")
         for drill in status.drills:
-            print(f"Drill: namespace {drill.namespace}, as of {drill.time}")
+            say(f"Drill: namespace {drill.namespace}, as of {drill.time}")
         for title, items in (("Diverged snapshot", status.diverged), ("No longer replicated", status.retained)):
             for each in items:
-                print(f"{title}: {printable(each)}")
+                say(f"{title}: {each}")
 
 
 @app.command("status")
@@ -304,7 +304,7 @@ def drill(
     user = operation.ensure_namespace(to)
     status, _ = operation.request("Drill", namespace=to)
     operation.bind_claims(user, next((each.time for each in status.drills if each.namespace == to), None))
-    print(f"To end the drill, run: kubectl delete namespace {to}")
+    say(f"To end the drill, run: kubectl delete namespace {to}")
 
 
 @app.command()
@@ -320,7 +320,7 @@ def promote(
     """Make this site the primary, create the missing PVCs, and wait until all have their data."""
     operation = _Operation(context.obj, name, timeout, classes)
     status, _ = operation.request("Promote", force=force)
-    print(f"This site is the primary of {name}, as of {status.last_sync_time or 'its start'}.", flush=True)
+    say(f"This site is the primary of {name}, as of {status.last_sync_time or 'its start'}.")
     operation.bind_claims(operation.ensure_namespace(operation.spec.claims.namespace), status.last_sync_time)
 
 
@@ -342,8 +342,9 @@ def demote(
     _warn_if_unprotected(context.obj)
     status, request = operation.request("Demote", force=force)
     for claim, backup in request.backups.items():
-        user.run("delete", "pvc", claim, "--ignore-not-found")
-        print(f"Deleted the shared PVC {claim}. Its files are in the backup {backup}.")
+        user.delete(PersistentVolumeClaim, claim)
+        user.wait_until_deleted(PersistentVolumeClaim, claim, _DELETION_SECONDS)
+        say(f"Deleted the shared PVC {claim}. Its files are in the backup {backup}.")
     for each in status.diverged:
-        print(f"Diverged snapshot: {printable(each)}")
-    print(f"This site is the standby of {name}.")
+        say(f"Diverged snapshot: {each}")
+    say(f"This site is the standby of {name}.")

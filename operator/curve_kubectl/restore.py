@@ -5,32 +5,34 @@ The command keeps no state of its own, so it continues when it is repeated after
 
 from __future__ import annotations
 
-import json
-import sys
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
 
+from curve_kube import selectors
 from curve_kube.objects.core import Namespace, Node
 from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.pods import PodTemplate
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
 from curve_kubectl import claim_backups
-from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time, printable
+from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time
 from curve_kubectl.client import Curve, Kubectl
+from curve_kubectl.encryption import Encryption
 from curve_kubectl.options import OutputOption
 from curve_storage.cli.output import Column, Format, show_rows
+from curve_storage.cli.terminal import say
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.telemetry.claims import NAMESPACE_LABEL
 from curve_storage.units import format_size
 
 POLL_SECONDS = 3.0
+_DELETION_SECONDS = 600.0
 _COLUMNS = (
     Column("NAMESPACE", lambda row: row["namespace"]),
     Column("PVC", lambda row: row["name"]),
@@ -70,7 +72,7 @@ class Restore:
     local: bool = False
 
     def report(self, text: object) -> None:
-        print(f"{self.namespace}/{self.backup.name}: {printable(text)}", file=sys.stderr)
+        say(f"{self.namespace}/{self.backup.name}: {text}", err=True)
 
     def fail(self, cause: object) -> None:
         self.result = "failed"
@@ -86,11 +88,13 @@ def _source_of(claim: PersistentVolumeClaim) -> str:
 
 def _warn(warnings: Sequence[str]) -> None:
     for each in warnings:
-        print(f"warning: {printable(each)}", file=sys.stderr)
+        say(f"warning: {each}", err=True)
 
 
-def select(curve: Curve, request: Request) -> list[Restore]:
+def select(curve: Curve, request: Request, find_uid: Callable[[str], str] = lambda _: "") -> list[Restore]:
     """Choose the backup of each PVC, and print warnings about the choice.
+
+    `find_uid` returns the UID that a namespace has now, or "" if it does not exist.
 
     Raises:
         NotFound: No backup matches, or none of a PVC that the request names.
@@ -112,9 +116,14 @@ def select(curve: Curve, request: Request) -> list[Restore]:
     for namespace, candidates in sorted(by_namespace.items()):
         chosen, warnings = claim_backups.choose(candidates)
         _warn(warnings)
+        # This includes the backups that the request excludes, which may be all those of the present tenant.
+        related = [each for each in backups if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
+        live_uid = find_uid(namespace)
         for each in chosen:
             history = [other for other in candidates if other.name == each.name]
-            restores.append(Restore(each, request.to or namespace, history))
+            restore = Restore(each, request.to or namespace, history)
+            _check_tenant(restore, related, live_uid, is_named=bool(request.names))
+            restores.append(restore)
     missing = sorted(set(request.names) - {each.backup.name for each in restores})
     if missing or not restores:
         raise NotFound(
@@ -123,6 +132,24 @@ def select(curve: Curve, request: Request) -> list[Restore]:
             todo="See what it has: kubectl curve restore --all-namespaces --dry-run",
         )
     return restores
+
+
+def _check_tenant(restore: Restore, backups: Sequence[ClaimBackup], live_uid: str, *, is_named: bool) -> None:
+    """Warn if the chosen backup is of an earlier namespace of the same name, which may have had another tenant.
+
+    If the present namespace has backups of its own, the restore also fails, unless the user has named the PVC. If it
+    has none, it has probably been created just to restore the lost one.
+
+    Args:
+        backups: All backups of namespaces with that name, oldest first.
+        live_uid: The UID of the namespace, or "" if it does not exist.
+    """
+    present_uid = live_uid or backups[-1].namespace_uid
+    if restore.backup.namespace_uid == present_uid:
+        return
+    _warn([f"{restore.backup} belongs to an earlier namespace of that name, and may have another tenant's data"])
+    if not is_named and any(each.namespace_uid == present_uid for each in backups):
+        restore.fail("it belongs to an earlier namespace. If the tenant is the same, give its name as an argument")
 
 
 def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request) -> None:
@@ -173,12 +200,10 @@ def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request
     If the user has chosen that class with `--class`, only print a warning.
     """
     encrypted = [each for each in restores if each.result == "planned" and each.backup.source_encrypted]
-    filesystems = curve("fs", "list") if any(each.backup.shared for each in encrypted) else []
-    encrypted_filesystems = {each["name"] for each in filesystems if each["encrypted"]}
+    encryption = Encryption(curve)
     for each in encrypted:
         name = each.storage_class.name
-        parameters = each.storage_class.parameters
-        if parameters.get("encrypted") == "true" or parameters.get("filesystem") in encrypted_filesystems:
+        if encryption.is_class_encrypted(each.storage_class):
             continue
         problem = f"it was encrypted, but the StorageClass {name!r} " + (
             "has no encrypted file system" if each.backup.shared else "does not encrypt"
@@ -213,9 +238,8 @@ def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     """Create the missing namespaces and PVCs. The failure of one PVC does not affect the others."""
     planned = [each for each in restores if each.result == "planned"]
     clients = _clients(kubectl, planned)
-    for namespace, user in clients.items():
-        if user.get(Namespace, namespace) is None:
-            user.run("create", "namespace", namespace)
+    for user in clients.values():
+        user.ensure_namespace()
         # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
         clean_up(user)
     for each in planned:
@@ -223,10 +247,9 @@ def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
         driver = each.storage_class.provisioner
         items = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
         try:
-            # The PVC comes last and alone, so that it never exists without its source.
-            for batch in (items[:-1], items[-1:]):
-                text = json.dumps({"apiVersion": "v1", "kind": "List", "items": batch})
-                clients[each.namespace].run("create", "--filename=-", stdin=text)
+            # The PVC comes last, so that it never exists without its source.
+            for item in items:
+                clients[each.namespace].create(item)
         except CurveError as error:
             each.fail(error)
         else:
@@ -240,7 +263,7 @@ def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
     while pending := [each for each in restores if each.result == "pending"]:
         for namespace, user in _clients(kubectl, pending).items():
             claims = _list_claims(user)
-            events = user.list_events("reason=ProvisioningFailed")
+            events = user.list_events({"reason": "ProvisioningFailed"})
             messages = {each.involved_object.uid: each.message for each in events}
             for each in pending:
                 if each.namespace == namespace:
@@ -266,7 +289,7 @@ def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None
     binds_late = restore.storage_class.waits_for_consumer
     if binds_late and SELECTED_NODE not in claim.metadata.annotations:
         if not restore.local and (node := choose_node(user, restore.storage_class)):
-            user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
+            user.annotate(claim, {SELECTED_NODE: node})
         else:
             restore.result = "needs a pod"
             restore.report("the download begins when a pod uses the PVC. Repeat the command afterwards to clean up")
@@ -276,7 +299,7 @@ def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
     """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods."""
     if storage_class.allowed_topologies or storage_class.parameters.get("accessibility") == "zone":
         return ""
-    nodes = user.list(Node, labels=f"topology.{storage_class.provisioner}/reachable=true")
+    nodes = user.list(Node, labels=selectors.match_labels({f"topology.{storage_class.provisioner}/reachable": "true"}))
     return next((each.name for each in nodes if each.is_ready), "")
 
 
@@ -285,20 +308,28 @@ def clean_up(user: Kubectl) -> None:
 
     Those that an unbound PVC still refers to are kept, and so are the backups themselves.
     """
+    restored = selectors.match_labels({RESTORED_LABEL: user.namespace})
     for kind in (VolumeSnapshot, VolumeSnapshotContent):
-        found = {each.name for each in user.list(kind, labels=f"{RESTORED_LABEL}={user.namespace}")}
+        found = {each.name for each in user.list(kind, labels=restored)}
         needed = {_source_of(each) for each in user.list(PersistentVolumeClaim) if each.status.phase != "Bound"}
-        if unused := sorted(found - needed):
-            plural = f"{kind.resource.plural}.snapshot.storage.k8s.io"
-            user.run("delete", plural, *unused, "--ignore-not-found", timeout=600)
+        unused = sorted(found - needed)
+        for name in unused:
+            user.delete(kind, name)
+        for name in unused:
+            user.wait_until_deleted(kind, name, _DELETION_SECONDS)
 
 
 def run(
     kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], request: Request, seconds: float, *, dry_run: bool
 ) -> list[Restore]:
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
-    restores = select(curve, request)
-    check(kubectl, restores, drivers, request)
+
+    def find_uid(namespace: str) -> str:
+        found = kubectl.get(Namespace, namespace)
+        return found.uid if found else ""
+
+    restores = select(curve, request, find_uid)
+    check(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
     check_encryption(curve, restores, request)
     mark_local(curve, restores)
     if not dry_run:

@@ -13,7 +13,7 @@ from rich.text import Text
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject
 from curve_operator import names
-from curve_storage.cli.output import printable, size, styled_state
+from curve_storage.cli.output import size, styled_state
 from curve_storage.diagnosis.causes import fold
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.kube import Condition
@@ -100,13 +100,13 @@ def render(summary: Summary) -> Group:
         rows.append(("single PVCs", f"{summary.claim_problems} with problems"))
     facts = Table.grid(padding=(0, 2))
     for label, text in (*rows, *_list_facts(summary)):
-        facts.add_row(Text(label, style="bold"), styled_state(printable(text)))
+        facts.add_row(Text(label, style="bold"), styled_state(text))
     parts: list[RenderableType] = [facts]
     if bad := list(filter(needs_attention, summary.conditions)):
         conditions = Table("RESOURCE", "CONDITION", "STATUS", "AGE", "MESSAGE", box=None, pad_edge=False)
         for each in bad:
             age = _format_seconds(max(0.0, summary.time - each.since)) if each.since else "-"
-            message = Text(printable(each.message or each.reason))
+            message = Text(each.message or each.reason)
             conditions.add_row(f"{each.kind}/{each.name}", each.type, each.status, age, message)
         parts += ["", conditions]
     if bad or summary.findings or summary.claim_problems:

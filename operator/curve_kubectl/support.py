@@ -21,6 +21,7 @@ from curve_operator import inventory, names
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import CurveError
+from curve_storage.untrusted import printable
 
 _WORKLOADS: tuple[type[KubeObject], ...] = (
     Service,
@@ -52,7 +53,7 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
             if isinstance(pod, Pod):
                 yield from asyncio.run(_read_logs(collector, pod, lines, problems))
         yield from _read_kernel_messages(collector, lines, problems)
-        yield "not-collected.txt", "".join(f"{each}\n" for each in problems)
+        yield "not-collected.txt", "".join(f"{printable(each)}\n" for each in problems)
 
     files = chain(
         (
@@ -140,7 +141,7 @@ def _read_kernel_messages(collector: Collector, lines: int, problems: list[str])
     for node in collector.records.nodes:
         name = f"kernel/{node.name}.log"
         try:
-            text = kubectl.run("exec", *kubectl.choose_container(pods, node.name), "--", "dmesg", "--ctime", timeout=20)
+            text = kubectl.execute(kubectl.choose_container(pods, node.name), ["dmesg", "--ctime"], timeout=20)
         except CurveError as error:
             problems.append(f"{name}: {error.what}")
         else:

@@ -20,10 +20,12 @@ from curve_kubectl.options import OutputOption
 from curve_kubectl.recorded_volume import RecordedSpec
 from curve_kubectl.restore import find_installed_drivers
 from curve_storage.cli.output import Column, Format, show_rows
+from curve_storage.cli.terminal import say
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
+from curve_storage.untrusted import operand
 
 app = typer.Typer(help="List and restore deleted block PVCs.", no_args_is_help=True)
 
@@ -151,9 +153,9 @@ def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: st
     # The PVC comes first, because only it can be refused, for example by a ResourceQuota.
     for old, manifest in ((old_claim, claim_manifest), (old_volume, volume_manifest)):
         if old is None:
-            user.run("create", "--filename=-", stdin=json.dumps(manifest))
+            user.create(manifest)
     try:
-        curve("volume", "recover", str(claim.volume))
+        curve("volume", "recover", operand(claim.volume))
     except CurveError as error:
         raise type(error)(
             f"the PVC {name} was created, but its volume may still be in the trash: {error.what}",
@@ -194,4 +196,4 @@ def restore_claim(
     """Restore a deleted block PVC with its data, its PersistentVolume and its StorageClass."""
     kubectl: Kubectl = context.obj
     name = restore(kubectl.for_claims(), _in_controller(kubectl), find_installed_drivers(kubectl), target, to)
-    print(f"persistentvolumeclaim/{name} restored")
+    say(f"persistentvolumeclaim/{name} restored")

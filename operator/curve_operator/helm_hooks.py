@@ -7,6 +7,7 @@ import asyncio
 import sys
 from collections.abc import Mapping, Sequence
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import Secret
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CustomResource, CustomResourceDefinition
@@ -66,7 +67,8 @@ def is_uninstalling(release: str, records: Sequence[Mapping[str, str]], resource
 
 async def check_uninstalling(kube: KubeClient, namespace: str, release: str, name: str, filesystem: str) -> None:
     """Raise FailedPrecondition if something other than `helm uninstall`, such as `kubectl apply`, created the Job."""
-    secrets = kube.list(Secret, namespace, labels=f"owner=helm,name={release}", strict=True, only_metadata=True)
+    selector = selectors.match_labels({"owner": "helm", "name": release})
+    secrets = kube.list(Secret, namespace, labels=selector, strict=True, only_metadata=True)
     records = [each.metadata.labels async for each in secrets]
     for kind, each in ((CurveCluster, name), (CurveFilesystem, filesystem)):
         resource = await kube.get(kind, each, namespace) if each else None

@@ -9,6 +9,8 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 
+from curve_kube import selectors
+from curve_kube.selectors import Selector
 from curve_storage.model.pool_names import DEFAULT_META_POOL
 
 GROUP = "operator.curve.io"
@@ -209,5 +211,5 @@ def store_labels(cluster: str, filesystem: str) -> dict[str, str]:
     return {**labels(filesystem, OBJECT_SERVER), LABEL_NAME: STORE_APPLICATION, LABEL_CLUSTER: cluster}
 
 
-def selector(cluster: str) -> str:
-    return ",".join(f"{key}={value}" for key, value in labels(cluster).items())
+def selector(cluster: str) -> Selector:
+    return selectors.match_labels(labels(cluster))

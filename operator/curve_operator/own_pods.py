@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.pods import Pod
+from curve_kube.selectors import Selector
 
 
 def is_own(pod: Pod, namespace: str) -> bool:
@@ -17,6 +18,6 @@ def is_own(pod: Pod, namespace: str) -> bool:
     return pod.namespace == namespace and not pod.is_static
 
 
-async def list_own(kube: KubeClient, namespace: str, labels: str) -> list[Pod]:
+async def list_own(kube: KubeClient, namespace: str, labels: Selector) -> list[Pod]:
     """Return Curve's pods that match a label selector. Raises MalformedObject instead of leaving one out."""
     return [pod for pod in await kube.list_all(Pod, namespace, labels=labels, strict=True) if is_own(pod, namespace)]

@@ -2,7 +2,7 @@
 
 A package imports only from the packages listed before it. The import contracts in `pyproject.toml` enforce this.
 
-- `errors`, `units`, `clock`: definitions that every package uses.
+- `errors`, `units`, `clock`, `untrusted`: definitions that every package uses.
 - `model`, `crypto`: the types and rules on which several components must agree, and encryption at rest.
 - `aio`, `system`: support for asyncio and the local operating system.
 - `startup`, `telemetry`: the start and configuration of a program, and its logs, metrics and health endpoints.

@@ -51,7 +51,7 @@ FOR_TESTS = {
     "procps": "pgrep finds the processes of that database",
     "libnbd-bin": "nbdinfo and nbdcopy check the NBD server",
     "qemu-utils": "qemu-img checks the NBD server",
-    "strace": "looks into a stuck process",
+    "strace": "records what `kubectl curve` does in a test, and looks into a stuck process",
     "jq": "reads JSON in scripts of the documentation",
     "openssl": "creates certificates in an example",
     "systemd": "systemd-analyze checks the example units",

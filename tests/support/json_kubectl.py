@@ -5,11 +5,16 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
 
 
 class JsonKubectl(Kubectl):
     """Reads with `kubectl get`, and so independently of the client under test."""
+
+    def run(self, verb: str, *arguments: str, stdin: str = "", timeout: float = 60.0) -> str:
+        """Return the output of any kubectl command, which the plugin itself has no way to run. Raises CurveError."""
+        return processes._run([*self.options, f"--namespace={self.namespace}"], [verb, *arguments], stdin, timeout)
 
     def objects(self, *arguments: str) -> list[dict[str, Any]]:
         """Return the objects that `kubectl get` finds."""

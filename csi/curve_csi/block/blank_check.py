@@ -93,9 +93,9 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
 async def _are_zeros(device: str, ranges: Sequence[int]) -> bool:
     """Return whether the ranges, given as alternating start and end offsets, contain only zeros."""
     # Isolated mode without site packages makes the interpreter start quickly.
-    command = [sys.executable, "-I", "-S", zero_scan.__file__, device]
+    command = [sys.executable, "-I", "-S", zero_scan.__file__]
     given = " ".join(map(str, ranges)).encode()
-    found = (await run(command, deadline=IDLE_TIMEOUT, idle_only=True, stdin=given)).out.strip()
+    found = (await run(command, device, deadline=IDLE_TIMEOUT, idle_only=True, stdin=given)).out.strip()
     if found != "zeros" and not found.startswith("data"):
         raise _unreadable(device, found)
     return found == "zeros"

@@ -88,7 +88,7 @@ async def _signature(device: str) -> dict[str, str]:
     signatures.
     """
     # blkid exits with 2 if it finds no signature, and with 8 if it finds several that contradict each other.
-    result = await run(["blkid", "-p", "-o", "export", device], deadline=PROBE_TIMEOUT, ok=(0, 2, 8))
+    result = await run(["blkid", "-p", "-o", "export"], device, deadline=PROBE_TIMEOUT, ok=(0, 2, 8))
     properties = dict(line.split("=", 1) for line in result.out.splitlines() if "=" in line)
     return {"AMBIVALENT": "1"} if result.code == 8 else properties
 
@@ -125,7 +125,7 @@ async def prepare(
             )
         report_step("creating the file system")
         await blank_check.write_marker(device)
-        await run([*mkfs.command(kind, words), device], deadline=IDLE_TIMEOUT, idle_only=True)
+        await run(mkfs.command(kind, words), device, deadline=IDLE_TIMEOUT, idle_only=True)
         await blank_check.remove_marker(device)
         return kind
     if found != kind and (strict or found not in FILESYSTEMS):
@@ -176,7 +176,7 @@ async def _check(device: str) -> None:
     interrupted = await is_resize_interrupted(device)
     # The exit codes 1 and 2 mean that e2fsck has corrected errors, and 4 that errors remain.
     how = ["-f", "-y"] if interrupted else ["-p"]
-    result = await run(["e2fsck", *how, device], deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1, 2, 4, 8))
+    result = await run(["e2fsck", *how], device, deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1, 2, 4, 8))
     text = (result.out + result.err).strip().splitlines()
     # Exit code 8 is an operational error, which says nothing about the file system.
     if result.code == 8:
@@ -202,7 +202,7 @@ async def is_resize_interrupted(device: str) -> bool:
 
 async def _set_last_mounted(device: str, text: str) -> None:
     """Set the "last mounted on" field of an ext4 superblock."""
-    await run(["tune2fs", "-M", text, device], deadline=PROBE_TIMEOUT)
+    await run(["tune2fs", "-M", text], device, deadline=PROBE_TIMEOUT)
 
 
 async def grow(device: str, target: str, kind: str) -> None:
@@ -213,7 +213,7 @@ async def grow(device: str, target: str, kind: str) -> None:
             CAP_SYS_RESOURCE.
     """
     if kind == "ext4":
-        result = await run(["resize2fs", device], deadline=IDLE_TIMEOUT, idle_only=True, ok=range(256))
+        result = await run(["resize2fs"], device, deadline=IDLE_TIMEOUT, idle_only=True, ok=range(256))
         if result.code != 0 and "Permission denied" in result.err:
             raise OfflineResizeRequired(
                 "this node does not grant CAP_SYS_RESOURCE, so ext4 cannot grow while it is mounted",
@@ -229,7 +229,7 @@ async def grow(device: str, target: str, kind: str) -> None:
                 todo="Fix the cause that resize2fs reports",
             )
     elif kind == "xfs":
-        await run(["xfs_growfs", target], deadline=IDLE_TIMEOUT, idle_only=True)
+        await run(["xfs_growfs"], target, deadline=IDLE_TIMEOUT, idle_only=True)
 
 
 async def grow_unmounted(device: str) -> None:
@@ -237,7 +237,7 @@ async def grow_unmounted(device: str) -> None:
 
     If this is interrupted, the next `prepare` repairs the file system.
     """
-    listed = await run(["dumpe2fs", "-h", device], deadline=PROBE_TIMEOUT)
+    listed = await run(["dumpe2fs", "-h"], device, deadline=PROBE_TIMEOUT)
     blocks = re.search(r"^Block count:\s+(\d+)$", listed.out, re.MULTILINE)
     size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
     if blocks is None or size is None:
@@ -246,10 +246,10 @@ async def grow_unmounted(device: str) -> None:
     if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
         return
     # resize2fs requires a full check immediately before an offline resize.
-    await run(["e2fsck", "-f", "-p", device], deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1))
+    await run(["e2fsck", "-f", "-p"], device, deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1))
     await _set_last_mounted(device, RESIZE_MARKER)
     try:
-        await run(["resize2fs", device], deadline=None)
+        await run(["resize2fs"], device, deadline=None)
     except Internal:
         await _check(device)
         raise

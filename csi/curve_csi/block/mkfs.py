@@ -76,7 +76,7 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
         # The file has no name, so mkfs opens it through this process's descriptor.
         path = f"/proc/{os.getpid()}/fd/{image}"
         try:
-            await run([*command(kind, words), path], deadline=IDLE_TIMEOUT, idle_only=True)
+            await run(command(kind, words), path, deadline=IDLE_TIMEOUT, idle_only=True)
         except Internal as error:
             raise Internal(
                 "cannot check the volume for the remains of an interrupted mkfs: a trial run of mkfs failed: "

@@ -84,7 +84,7 @@ async def _trim_range(staging: Path, offset: int, length: int) -> int | None:
     """Trim a range, and return the bytes that fstrim reports, or None if the file system ends before the range."""
     options = ["--verbose", f"--offset={offset}", f"--length={length}", f"--minimum={MIN_EXTENT_BYTES}"]
     try:
-        done = await commands.run(["env", "LC_ALL=C", "fstrim", *options, str(staging)], deadline=RANGE_TIMEOUT_SECONDS)
+        done = await commands.run(["env", "LC_ALL=C", "fstrim", *options], staging, deadline=RANGE_TIMEOUT_SECONDS)
     except Internal as error:
         # A file system that has yet to grow is smaller than its device.
         if offset and "Invalid argument" in error.what:

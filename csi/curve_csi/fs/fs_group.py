@@ -1,4 +1,4 @@
-"""Apply a pod's fsGroup to a volume, like the kubelet with OnRootMismatch: `python fs_group.py DIRECTORY GROUP`.
+"""Apply a pod's fsGroup to a volume, like the kubelet with OnRootMismatch: `python fs_group.py GROUP DIRECTORY`.
 
 A directory is changed after its contents, and one that is already correct is not entered. A normal pod start therefore
 costs one stat call, and an interrupted run resumes where it stopped.
@@ -23,9 +23,10 @@ def _mode(info: os.stat_result) -> int:
     return stat.S_IMODE(info.st_mode) | (0o2770 if stat.S_ISDIR(info.st_mode) else 0o660)
 
 
-def command(root: str, group: str, *, root_only: bool) -> list[str]:
-    """Return the command line of a separate process that applies a pod's fsGroup to the directory `root`."""
-    return [sys.executable, "-I", "-S", __file__, root, group, *(["--root-only"] if root_only else [])]
+def command(group: int, *, root_only: bool) -> list[str]:
+    """Return the command that applies a pod's fsGroup to the directory that is added as its last argument."""
+    options = ["--root-only"] if root_only else []
+    return [sys.executable, "-I", "-S", __file__, *options, str(group)]
 
 
 def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
@@ -55,4 +56,4 @@ def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
 
 
 if __name__ == "__main__":
-    apply_fs_group(sys.argv[1], int(sys.argv[2]), root_only="--root-only" in sys.argv[3:])
+    apply_fs_group(sys.argv[-1], int(sys.argv[-2]), root_only="--root-only" in sys.argv[1:-2])

@@ -92,7 +92,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             if group and "ro" not in restrictions:
                 report_step(f"changing the group of the volume's files to {group}")
                 # A whole file system contains the volumes of other PVCs, so change only its root.
-                await run(fs_group.command(source, group, root_only=not volume.directory), deadline=None)
+                await run(fs_group.command(int(group), root_only=not volume.directory), source, deadline=None)
             # An existing bind mount at the target belongs to an earlier, dead FUSE mount, so remove it.
             await mounts.detach(target)
             os.makedirs(target, exist_ok=True)

@@ -126,7 +126,7 @@ class NodeMounts:
         """
         await self._require_directory(mount, volume)
         path = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
-        await run(["mount", "--bind", str(mount.target / volume.directory), path], deadline=mounts.COMMAND_TIMEOUT)
+        await run(["mount", "--bind"], mount.target / volume.directory, path, deadline=mounts.COMMAND_TIMEOUT)
         if (bound := mounts.mount_at(path)) is None or not is_mount_of(bound, volume):
             raise Unavailable(
                 "the volume's directory was replaced while it was being mounted",
@@ -140,8 +140,7 @@ class NodeMounts:
         path = mount.target
         for name in volume.directory.split("/"):
             path /= name
-            command = ["env", "LC_ALL=C", "stat", "-c", "%f", str(path)]
-            found = await run(command, deadline=mounts.COMMAND_TIMEOUT, ok=(0, 1))
+            found = await run(["env", "LC_ALL=C", "stat", "-c", "%f"], path, deadline=mounts.COMMAND_TIMEOUT, ok=(0, 1))
             if found.code and "No such file" not in found.err:
                 raise Unavailable(found.err.strip(), where=str(volume), todo="The operation is retried automatically")
             if found.code or not stat.S_ISDIR(int(found.out, 16)):
@@ -156,8 +155,8 @@ class NodeMounts:
         """
         if restrictions:
             options = ",".join(["remount", "bind", *FIXED_OPTIONS, *sorted(restrictions)])
-            await run(["mount", "-o", options, intermediate], deadline=mounts.COMMAND_TIMEOUT)
-        await run(["mount", "--bind", intermediate, target], deadline=mounts.COMMAND_TIMEOUT)
+            await run(["mount", "-o", options], intermediate, deadline=mounts.COMMAND_TIMEOUT)
+        await run(["mount", "--bind"], intermediate, target, deadline=mounts.COMMAND_TIMEOUT)
 
     async def release(self, filesystem: str) -> None:
         """Unmount this node's mount of a file system if no pod uses it, and remove leftover temporary bind mounts.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal
+from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal, InvalidArgument
 
 # Seconds to wait for a killed process to exit.
 KILL_TIMEOUT = 1.0
@@ -28,7 +28,7 @@ class Output(NamedTuple):
 
 async def run(
     command: Sequence[str],
-    *,
+    *paths: str | Path,
     deadline: float | None,
     ok: Sequence[int] = (0,),
     idle_only: bool = False,
@@ -37,6 +37,9 @@ async def run(
     """Run a command and return its output.
 
     Args:
+        command: The program and its options.
+        paths: Its operands. They must be absolute paths, which no program takes for an option or, as mount does with
+            `LABEL=x` and `host:/x`, for something to look up.
         deadline: The timeout in seconds, or None for no timeout.
         ok: The exit codes that count as success.
         idle_only: Whether the timeout applies only to an idle command. The command may then run for as long as it
@@ -47,7 +50,12 @@ async def run(
         DeadlineExceeded: The command timed out. It is killed, but remains if it is blocked in the kernel.
         Internal: The exit code is not in `ok`.
         FailedPrecondition: The command is not installed.
+        InvalidArgument: A path is not absolute.
     """
+    for path in map(str, paths):
+        if not path.startswith("/") or "\0" in path:
+            raise InvalidArgument(f"{path!r} is not an absolute path", where=command[0], todo="Correct the request")
+    command = [*command, *map(str, paths)]
     try:
         process = await asyncio.create_subprocess_exec(
             *command,

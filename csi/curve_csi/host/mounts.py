@@ -44,7 +44,7 @@ async def mount(source: str, target: str, kind: str, options: Sequence[str]) -> 
     command = ["mount", "-t", kind]
     if options:
         command += ["-o", ",".join(options)]
-    await run([*command, source, target], deadline=IDLE_TIMEOUT, idle_only=True)
+    await run(command, source, target, deadline=IDLE_TIMEOUT, idle_only=True)
 
 
 async def mount_read_only(source: str, target: str, kind: str, options: Sequence[str]) -> None:
@@ -79,7 +79,7 @@ async def bind(source: str, target: str, read_only: bool) -> None:
     container.
     """
     if not read_only:
-        await run(["mount", "--bind", source, target], deadline=COMMAND_TIMEOUT)
+        await run(["mount", "--bind"], source, target, deadline=COMMAND_TIMEOUT)
         return
     directory = Path(tempfile.mkdtemp(prefix="bind-")).resolve()
     # Never remove this path recursively, because that could delete the volume's files.
@@ -89,9 +89,9 @@ async def bind(source: str, target: str, read_only: bool) -> None:
             intermediate.touch()
         else:
             intermediate.mkdir()
-        await run(["mount", "--bind", source, str(intermediate)], deadline=COMMAND_TIMEOUT)
-        await run(["mount", "-o", "remount,bind,ro", str(intermediate)], deadline=COMMAND_TIMEOUT)
-        await run(["mount", "--bind", str(intermediate), target], deadline=COMMAND_TIMEOUT)
+        await run(["mount", "--bind"], source, intermediate, deadline=COMMAND_TIMEOUT)
+        await run(["mount", "-o", "remount,bind,ro"], intermediate, deadline=COMMAND_TIMEOUT)
+        await run(["mount", "--bind"], intermediate, target, deadline=COMMAND_TIMEOUT)
     finally:
         await detach(str(intermediate))
         with suppress(OSError):

@@ -9,7 +9,7 @@ from curve_storage.errors import Internal
 
 async def usage_of(path: str, deadline: float) -> list[csi.VolumeUsage]:
     """Return the usage at `path`. Raises DeadlineExceeded if the file system does not respond in `deadline` seconds."""
-    result = await run(["stat", "-f", "-c", "%S %b %f %a %c %d", path], deadline=deadline)
+    result = await run(["stat", "-f", "-c", "%S %b %f %a %c %d"], path, deadline=deadline)
     return parse(result.out, path)
 
 

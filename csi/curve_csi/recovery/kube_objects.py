@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects import pods as kubernetes
 from curve_kube.objects.core import Event, Lease, Node
@@ -78,7 +79,8 @@ class KubeObjects:
         """
         by_namespace: dict[str, list[kubernetes.Pod]] = {}
         # The list is strict, because a volume that no pod seems to use is taken away from the node.
-        async for pod in self._kube.list(kubernetes.Pod, fields=f"spec.nodeName={node}", strict=True):
+        on_node = selectors.match_fields({"spec.nodeName": node})
+        async for pod in self._kube.list(kubernetes.Pod, fields=on_node, strict=True):
             if pod.claim_names and not pod.has_ended:
                 by_namespace.setdefault(pod.namespace, []).append(pod)
 
@@ -208,7 +210,8 @@ class KubeObjects:
 
     async def lift_taints(self) -> None:
         """Remove the driver's taint from fenced nodes whose kubelet is back, or that Kubernetes has tainted too."""
-        marked = [each async for each in self._kube.list_manifests(Node, labels=self._taint_key)]
+        has_label = selectors.match_expression(self._taint_key, "Exists")
+        marked = [each async for each in self._kube.list_manifests(Node, labels=has_label)]
         if not marked:
             return
         leases = {each.name: each.metadata.resource_version for each in await self.leases()}

@@ -22,6 +22,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
 from pydantic import TypeAdapter, ValidationError
 
 from curve_csi.block import volume_id
@@ -258,15 +259,28 @@ def check_class(name: str, kind: str, observed: Observed, *, may_be_local: bool 
     return ""
 
 
+class _StoredSpec(msgspec.Struct, rename="camel"):
+    # There is no default, because a raw block volume must never pass for a file system.
+    volume_mode: str
+
+
+class _StoredClaim(msgspec.Struct):
+    spec: _StoredSpec
+
+
 def check_volume_mode(claim: PersistentVolumeClaim, manifest: str) -> str:
     """Return an error message if a PVC's volumeMode differs from that at the primary site, or else "".
 
     With the wrong mode, a node might format a volume that holds raw data.
     """
+    if not manifest:
+        return ""
+    try:
+        at_primary = msgspec.json.decode(manifest, type=_StoredClaim)
+    except (msgspec.MsgspecError, RecursionError):
+        return "its volumeMode cannot be checked, because the primary has sent no valid description of the PVC"
     mode = claim.spec.volume_mode
-    if manifest and f'"volumeMode":"{mode}"' not in manifest:
-        return f"its volumeMode is {mode}, unlike at the primary"
-    return ""
+    return "" if mode == at_primary.spec.volume_mode else f"its volumeMode is {mode}, unlike at the primary"
 
 
 def assess_claims(

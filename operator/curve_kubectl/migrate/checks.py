@@ -65,6 +65,7 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
         _check_old_volume(request, observed)
     else:
         _check_class(request, observed, claim)
+        _check_encryption(request, observed)
         _check_unclaimed_volumes(request, observed)
         _check_size(request, claim, source)
         if lacks_node(source) and not request.node:
@@ -130,6 +131,14 @@ def _check_class(request: Request, observed: Observed, claim: PersistentVolumeCl
             f"cannot migrate a PVC for several nodes to the StorageClass {request.to_class}, whose file systems only "
             "one node can mount",
             todo="Choose a class of the shared file system, such as curve-fs",
+        )
+
+
+def _check_encryption(request: Request, observed: Observed) -> None:
+    if observed.loses_encryption and not request.allow_unencrypted:
+        raise FailedPrecondition(
+            f"cannot migrate an encrypted PVC to the StorageClass {request.to_class}, which does not encrypt",
+            todo="Choose an encrypted class, or accept this with --allow-unencrypted",
         )
 
 

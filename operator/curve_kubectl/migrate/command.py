@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 from typing import Annotated
 
@@ -12,6 +11,7 @@ from curve_kubectl import probe_pod, restore
 from curve_kubectl.client import Kubectl
 from curve_kubectl.migrate.migrator import HOW_TO_CONTINUE, Migrator
 from curve_kubectl.migrate.state import Request
+from curve_storage.cli.terminal import say
 from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.units import format_quantity, parse_size
 
@@ -32,6 +32,9 @@ def migrate_claims(
     back_to: Annotated[
         str, typer.Option(help="Give the PVC this old PersistentVolume again, which also cancels a migration.")
     ] = "",
+    allow_unencrypted: Annotated[
+        bool, typer.Option("--allow-unencrypted", help="Move an encrypted PVC to a class that does not encrypt.")
+    ] = False,
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait while there is no progress.")] = 900.0,
 ) -> None:
     """Copy a PVC to a new Curve volume, verify the copy, and give it the PVC's name.
@@ -53,15 +56,17 @@ def migrate_claims(
         back_to=back_to.rpartition("/")[2],
         size=format_quantity(parse_size(size)) if size else "",
         node=node,
+        allow_unencrypted=allow_unencrypted,
         # Going back must also work while Curve is not running.
         pod_spec=probe_pod.base_spec(kubectl, "", ()) if to_class else {},
     )
     drivers = restore.find_installed_drivers(kubectl)
     for name in claims:
         try:
-            print(Migrator(kubectl, replace(request, name=name), drivers).run(timeout))
+            summary = Migrator(kubectl, replace(request, name=name), drivers).run(timeout)
+            say(*summary.split("\n"))
         except CurveError as error:
             raise type(error)(error.what, where=f"{request.namespace}/{name}", todo=error.todo) from error
         except KeyboardInterrupt:
-            print(f"interrupted. A running copy goes on. {HOW_TO_CONTINUE}", file=sys.stderr)
+            say(f"interrupted. A running copy goes on. {HOW_TO_CONTINUE}", err=True)
             raise

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-import json
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from curve_kube import selectors
 from curve_kube.objects.catalog import find_kind
 from curve_kube.objects.core import ResourceQuota
 from curve_kube.objects.custom import CurveReplication
-from curve_kube.objects.decoding import from_json, from_manifest
-from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
-from curve_kubectl.claim_backups import printable
 from curve_kubectl.client import Kubectl
+from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.plan import Step, choose_step, explain_cancelling
-from curve_kubectl.migrate.state import Observed, Request, find_migration, phase_of
+from curve_kubectl.migrate.state import Observed, Request, class_of, find_migration, phase_of
 from curve_operator import own_pods
 from curve_operator.names import MIGRATION_KEY
+from curve_storage.cli.terminal import say
 from curve_storage.errors import Aborted, AlreadyExists, CurveError, DeadlineExceeded, NotFound, PermissionDenied
 
 _MAX_POLL_SECONDS = 5.0
@@ -38,7 +38,7 @@ class Migrator:
         self._user = kubectl.in_namespace(request.namespace)
         self._request = request
         self._drivers = drivers
-        self._selector = f"{MIGRATION_KEY}={request.key}"
+        self._selector = selectors.match_labels({MIGRATION_KEY: request.key})
         self._is_new_command = True
         self._last_report = ""
 
@@ -69,7 +69,7 @@ class Migrator:
                 progressed = time.monotonic()
             elif time.monotonic() - progressed > timeout:
                 raise DeadlineExceeded(
-                    f"the migration has made no progress for {timeout:g} seconds: {printable(text)}",
+                    f"the migration has made no progress for {timeout:g} seconds: {text}",
                     todo=f"{HOW_TO_CONTINUE}{self._explain_cancelling(observed)}",
                 )
             try:
@@ -129,46 +129,52 @@ class Migrator:
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
         classes = {each.name: each for each in self._user.list(StorageClass)}
         quotas = self._user.list(ResourceQuota)
-        return replace(observed, classes=classes, quotas=quotas, replications=replications, drivers=self._drivers)
+        observed = replace(observed, classes=classes, quotas=quotas, replications=replications, drivers=self._drivers)
+        return replace(observed, loses_encryption=self._loses_encryption(observed))
+
+    def _loses_encryption(self, observed: Observed) -> bool:
+        source = observed.volume_of(observed.claim)
+        target_class = observed.classes.get(self._request.to_class)
+        if source is None or target_class is None:
+            return False
+        # Most migrations need no running controller, so it is looked up only when a command is run.
+        encryption = Encryption(lambda *words: self._curve.in_controller(self._curve.list_driver_pods())(*words))
+        is_encrypted = encryption.is_volume_encrypted(source, observed.classes.get(class_of(source)), self._drivers)
+        return is_encrypted and not encryption.is_class_encrypted(target_class)
 
     def _is_owner_deleted(self, reference: Manifest) -> bool:
-        group = reference["apiVersion"].rpartition("/")[0]
-        # An owner can be of any kind, and only kubectl can find the path of an unknown one.
-        kind = f"{reference['kind']}.{group}".rstrip(".")
+        namespace = self._user.namespace
         try:
-            text = self._user.run("get", kind, reference["name"], "--ignore-not-found", "--output=json")
-        except NotFound:  # The owner's CustomResourceDefinition has been deleted.
-            return True
+            owner = self._user.call(
+                lambda kube: kube.get_owner(reference["apiVersion"], reference["kind"], reference["name"], namespace)
+            )
         # Keep an owner that cannot be read, for example because the suspended operator serves its conversion webhook.
         except CurveError:
             return False
-        if not text.strip():
-            return True
-        owner = from_json(KubeObject, text.encode())
-        return owner.uid != reference["uid"] or owner.is_deleting
+        return owner is None or owner.uid != reference["uid"] or owner.is_deleting
 
     def _add_report(self, observed: Observed, pod: Pod) -> Observed:
         if phase_of(pod) == "Pending":
             pending = {each.uid for each in observed.temporary.values() if phase_of(each) == "Pending"}
-            events = self._curve.list_events("type=Warning")
+            events = self._curve.list_events({"type": "Warning"})
             # The scheduler also warns while a new volume is simply being provisioned.
             events = [each for each in events if "unbound immediate PersistentVolumeClaims" not in each.message]
             latest = {each.involved_object.uid: each.message for each in events}
             # A PVC's warning usually explains that of the pod.
             order = sorted(pending & latest.keys(), key=lambda uid: uid == pod.uid)
-            return replace(observed, pod_warning=printable(latest[order[0]]) if order else "")
+            return replace(observed, pod_warning=latest[order[0]] if order else "")
         try:
-            line = self._curve.run("logs", pod.name, "--container=copy", "--tail=1")
+            line = self._curve.read_log(pod.name, "copy", lines=1)
         except CurveError as error:
             return replace(observed, pod_warning=f"(cannot read the log of the pod {pod.name}: {error.what})")
-        return replace(observed, pod_report=printable(line.strip()))
+        return replace(observed, pod_report=line.strip())
 
     def _check_admission(self, step: Step) -> None:
         """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step."""
         for item in step.planned:
             is_final = item["metadata"]["name"] == self._request.name
             try:
-                self._client_for(item).run("create", "--dry-run=server", "--filename=-", stdin=json.dumps(item))
+                self._client_for(item).create(item, dry_run=True)
             except CurveError as error:
                 # The original PVC still exists, and still counts towards the quotas, which `checks` has examined.
                 if not is_final or not (isinstance(error, AlreadyExists) or "exceeded quota" in error.what):
@@ -192,16 +198,12 @@ class Migrator:
         if step.action == "create":
             # A missing namespace is an error, unlike a missing object below.
             with suppress(AlreadyExists):
-                client.run("create", "--filename=-", stdin=json.dumps(item))
+                client.create(item)
             return
         with suppress(Aborted, NotFound):
             if step.action == "patch":
-                patch = json.dumps(step.patch)
-                client.run(
-                    "patch", "pv", item["metadata"]["name"], "--type=merge", "--patch-file=/dev/stdin", stdin=patch
-                )
+                client.patch(PersistentVolume, item["metadata"]["name"], step.patch)
             else:
-                # `kubectl delete` cannot make the deletion depend on the object's version.
                 metadata = item["metadata"]
                 client.call(
                     lambda kube: kube.delete(
@@ -228,4 +230,4 @@ class Migrator:
     def _report(self, message: str) -> None:
         if message != self._last_report:
             self._last_report = message
-            print(f"{self._request.namespace}/{self._request.name}: {printable(message)}", file=sys.stderr)
+            say(f"{self._request.namespace}/{self._request.name}: {message}", err=True)

@@ -33,6 +33,7 @@ class Request:
         back_to: The name of an old PersistentVolume of the PVC.
         size: The new size as a quantity, or "" to keep the size.
         node: The node on which to copy, or "" to let the scheduler choose.
+        allow_unencrypted: Whether an encrypted PVC may move to a class that does not encrypt.
         pod_spec: The spec of a pod with the Curve image.
     """
 
@@ -43,6 +44,7 @@ class Request:
     back_to: str = ""
     size: str = ""
     node: str = ""
+    allow_unencrypted: bool = False
     pod_spec: Manifest = field(default_factory=dict)
 
     @property
@@ -131,6 +133,7 @@ class Observed:
         pod_warning: Why that pod is pending, or why its log cannot be read.
         deleted_owners: While the PVC does not exist, the UIDs of its recorded owners that are deleted or being deleted.
         drivers: Whether each of Curve's CSI drivers is the file system driver.
+        loses_encryption: Whether the PVC's volume is encrypted, but those of the requested class are not.
     """
 
     claim_manifest: Manifest | None
@@ -146,6 +149,7 @@ class Observed:
     quotas: Sequence[ResourceQuota] = ()
     replications: Sequence[CurveReplication] = ()
     drivers: Mapping[str, bool] = field(default_factory=dict)
+    loses_encryption: bool = False
 
     @cached_property
     def claim(self) -> PersistentVolumeClaim | None:

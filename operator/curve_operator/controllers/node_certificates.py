@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.access import CertificateSigningRequest
 from curve_kube.objects.core import Secret
@@ -33,7 +34,7 @@ from curve_storage.telemetry import logs
 
 LIFETIME = timedelta(days=90)
 ACCOUNT = "curve-csi-node"
-_SELECTOR = f"{names.LABEL_NAME}=curve-csi"
+_SELECTOR = selectors.match_labels({names.LABEL_NAME: "curve-csi"})
 _WATCH_SECONDS = 20
 """Seconds after which the watch restarts, which retries the CSRs that could not be processed."""
 _RETRY_SECONDS = 2.0

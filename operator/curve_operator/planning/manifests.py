@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,14 +13,18 @@ from typing import Any
 
 import jinja2
 import yaml
+from markupsafe import Markup
 
 from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.settings import ClusterSettings, PodOptions
+from curve_storage.errors import InvalidArgument
 
 # Use the C parser if available. It is ten times faster, which matters with hundreds of disks.
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+
+_PLAIN_WORD = re.compile(r"[A-Za-z0-9/][A-Za-z0-9_./-]*")
 
 OWNER_FILE = "owner.json"
 _AS_ROOT: Manifest = {"runAsUser": 0, "runAsGroup": 0}
@@ -46,13 +51,24 @@ Every reconcile renders the same manifests, and parsing YAML would take most of 
 """
 
 
+def _require_plain(value: object) -> object:
+    """Return a value that a template inserts. Raises InvalidArgument if it could change the structure of the YAML.
+
+    `tojson` and macros return Markup, which is safe. Any other value must be a single word.
+    """
+    if not isinstance(value, Markup) and not _PLAIN_WORD.fullmatch(str(value)):
+        raise InvalidArgument(f"cannot use {value!r} as a name in a manifest", todo="Use letters, digits and dashes")
+    return value
+
+
 @cache
 def _environment() -> jinja2.Environment:
     return jinja2.Environment(
         loader=jinja2.PackageLoader("curve_operator", "templates"),
         undefined=jinja2.StrictUndefined,
-        # The output is YAML, not HTML. The templates escape values with `tojson`.
-        autoescape=False,
+        # The output is YAML, so nothing is ever escaped as HTML. This setting marks the output of macros as Markup.
+        autoescape=True,
+        finalize=_require_plain,
         trim_blocks=False,
     )
 

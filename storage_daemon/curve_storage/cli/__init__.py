@@ -2,6 +2,7 @@
 
 `main` assembles the command groups of `commands` and maps errors to exit statuses. `connect` provides the shared
 options and the connections to the MDS and the volume host. `output` prints results as tables, JSON or YAML.
+`terminal` escapes all text that is printed.
 `lookup` resolves names and IDs in arguments. `backup_file` reads and writes metadata backups as files.
 `key_generation` is the command `key generate`, which the kubectl plugin has too.
 

@@ -13,7 +13,8 @@ import typer
 from rich.console import RenderableType
 from rich.live import Live
 
-from curve_storage.cli.output import Format, console, print_trimmed, show, show_fields
+from curve_storage.cli.output import Format, print_trimmed, show, show_fields
+from curve_storage.cli.terminal import console
 from curve_storage.diagnosis import bundle, protection, render
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import measure

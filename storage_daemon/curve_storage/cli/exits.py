@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 
-from rich.console import Console
 from rich.text import Text
 
 from curve_storage import errors
+from curve_storage.cli.terminal import console, say
 from curve_storage.errors import CurveError
 from curve_storage.startup import programs
 
@@ -31,14 +32,21 @@ def exit_status(error: CurveError) -> int:
 
 def report(error: CurveError) -> None:
     """Print an error and its remedy to standard error, without a traceback."""
-    out = Console(stderr=True, highlight=False, soft_wrap=True)
+    out = console(err=True)
     text = Text("error: ", style="bold red")
     text.append(f"{error.where}: {error.what}" if error.where else error.what, style="")
-    out.print(text)
+    out.print(text, soft_wrap=True)
     if error.todo:
         hint = Text("  → ", style="bold")
         hint.append(error.todo, style="")
-        out.print(hint)
+        out.print(hint, soft_wrap=True)
+
+
+def _report_crash(error: Exception) -> None:
+    """Print a traceback. Python would print the messages of its exceptions without escaping them."""
+    for part in traceback.format_exception(error):
+        is_frame = part.startswith("  File ")
+        say(*(part.splitlines() if is_frame else [part.strip("\n")]), err=True)
 
 
 def run_program(program: Callable[[], object]) -> None:
@@ -57,3 +65,6 @@ def run_program(program: Callable[[], object]) -> None:
         sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(130)
+    except Exception as error:
+        _report_crash(error)
+        sys.exit(1)

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from curve_storage.cli.terminal import say
 from curve_storage.crypto import keyring
 from curve_storage.errors import AlreadyExists, CurveError
 from curve_storage.system.atomic_file import fsync_directory, open_private
@@ -44,13 +45,14 @@ def generate(
             todo="Check the path, its permissions and the free space",
         ) from error
     kept = f", and kept {', '.join(old.keys)}" if old else ""
-    print(f"created {file} with the active key {new.active}{kept}")
+    say(f"created {file} with the active key {new.active}{kept}")
 
 
 def _create_file(file: Path, text: str) -> None:
     with open(file, "x", opener=open_private) as output:
         try:
-            print(text, file=output, flush=True)
+            output.write(f"{text}\n")
+            output.flush()
             os.fsync(output.fileno())
         except OSError:
             # An incomplete file would block the next attempt, or be mistaken for a keyring.

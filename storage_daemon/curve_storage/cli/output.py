@@ -14,11 +14,12 @@ import msgspec
 import yaml
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
-from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from curve_storage.cli.terminal import console, escape
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.units import format_size
@@ -34,10 +35,10 @@ class Format(StrEnum):
 
 @dataclass(frozen=True)
 class Column:
-    """A table column. `cell` returns its text for a row, and `right` aligns it to the right."""
+    """A table column. `cell` returns its text or its lines for a row, and `right` aligns it to the right."""
 
     title: str
-    cell: Callable[[dict[str, Any]], str | Text]
+    cell: Callable[[dict[str, Any]], str | Text | list[str]]
     right: bool = False
 
 
@@ -90,11 +91,6 @@ def format_timestamp(milliseconds: int) -> str | None:
     return datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def console() -> Console:
-    """Return a console for standard output that does not wrap lines at 80 columns when it is piped."""
-    return Console(width=None if sys.stdout.isatty() else 200, highlight=False, soft_wrap=not sys.stdout.isatty())
-
-
 def print_trimmed(out: Console, renderable: RenderableType) -> None:
     """Print a renderable without the spaces with which tables pad their lines to the full width."""
     for line in Segment.split_lines(out.render(renderable)):
@@ -104,12 +100,15 @@ def print_trimmed(out: Console, renderable: RenderableType) -> None:
 
 
 def show(data: Any, format: Format, render: Callable[[Console], None]) -> None:
-    """Print `data` as JSON or YAML, or call `render` for the table format."""
+    """Print `data` as JSON or YAML, or call `render` for the table format.
+
+    JSON and YAML are ASCII with the escapes of these formats, so they are lossless and still safe for a terminal.
+    """
     match format:
         case Format.JSON:
             print(json.dumps(data, indent=2))
         case Format.YAML:
-            print(yaml.safe_dump(data, sort_keys=False, allow_unicode=True), end="")
+            print(yaml.safe_dump(data, sort_keys=False), end="")
         case Format.TABLE:
             render(console())
 
@@ -133,12 +132,16 @@ class _Table(Table):
         return super().__rich_console__(console, options if sys.stdout.isatty() else options.update_width(sys.maxsize))
 
 
+def _escape_cell(cell: str | Text | list[str]) -> RenderableType:
+    return Group(*map(escape, cell)) if isinstance(cell, list) else escape(cell)
+
+
 def table(rows: Sequence[dict[str, Any]], columns: Sequence[Column]) -> Table:
     result = _Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for column in columns:
         result.add_column(column.title, justify="right" if column.right else "left", no_wrap=True)
     for row in rows:
-        result.add_row(*(column.cell(row) for column in columns))
+        result.add_row(*(_escape_cell(column.cell(row)) for column in columns))
     return result
 
 
@@ -149,7 +152,7 @@ def show_fields(data: dict[str, Any], fields: Sequence[tuple[str, str]], format:
         width = max(len(label) for label, _ in fields)
         for label, text in fields:
             if text:
-                out.print(f"[bold]{label:<{width}}[/bold]  ", end="")
+                out.print(Text.assemble((label.ljust(width), "bold"), "  "), end="")
                 out.print(Text(text))
 
     show(data, format, render)
@@ -157,11 +160,6 @@ def show_fields(data: dict[str, Any], fields: Sequence[tuple[str, str]], format:
 
 def size(value: int) -> str:
     return format_size(value) if value else "0"
-
-
-def printable(text: str) -> str:
-    """Escape a file name for the terminal. File names are untrusted and may contain any bytes."""
-    return text if text.isprintable() else ascii(text)
 
 
 def percent(part: int, whole: int) -> str:

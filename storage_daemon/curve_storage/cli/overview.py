@@ -7,6 +7,8 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from curve_storage.cli.terminal import say
+
 COMMON_COMMANDS = {
     "status": "Show the health, capacity and I/O rates of the cluster",
     "doctor": "Name the causes of problems, each with its remedy",
@@ -48,7 +50,7 @@ class OverviewGroup(TyperGroup):
             "keys and upgrades.",
         ]
         # Typer expects the help to be printed here, and ignores the formatter if there are no arguments.
-        typer.echo("\n".join(lines))
+        say(*lines)
 
 
 def print_all_and_exit(context: typer.Context, requested: bool) -> None:

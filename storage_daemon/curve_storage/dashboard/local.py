@@ -13,6 +13,7 @@ from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import FailedPrecondition, Unauthenticated
 from curve_storage.units import format_quantity
+from curve_storage.untrusted import operand
 
 
 class TokenAccess:
@@ -54,7 +55,7 @@ class CommandActions:
 
 
 def _arguments(action: Action, state: ClusterState) -> list[str]:
-    target = next((volume.path for volume in state.volumes if volume.name == action.target), action.target)
+    target = operand(next((volume.path for volume in state.volumes if volume.name == action.target), action.target))
     numbers = action.numbers
     match action.kind:
         case ActionKind.EXPAND:
@@ -74,7 +75,7 @@ def _arguments(action: Action, state: ClusterState) -> list[str]:
             path = f"{target.rpartition('/')[0]}/{action.name}"
             if action.source.startswith("/"):
                 return ["volume", "clone", action.source, path]
-            return ["backup", "restore", action.source, path, "--no-wait"]
+            return ["backup", "restore", operand(action.source), path, "--no-wait"]
         case ActionKind.BACK_UP_METADATA:
             return ["metadata", "backup"]
         case ActionKind.RECOVER:

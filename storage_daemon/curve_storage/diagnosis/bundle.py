@@ -20,6 +20,7 @@ from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import InvalidArgument
+from curve_storage.untrusted import relative_path
 
 _STATES: Final = "states.json"
 
@@ -40,7 +41,7 @@ def write_bundle(file: BinaryIO, states: Sequence[ClusterState], files: Iterable
     findings = msgspec.json.format(msgspec.json.encode(examine(states)))
     with tarfile.open(fileobj=file, mode="w:gz", compresslevel=3) as archive:
         for name, data in chain([(_STATES, msgspec.json.encode(list(states))), ("findings.json", findings)], files):
-            member = tarfile.TarInfo(name)
+            member = tarfile.TarInfo(relative_path(name))
             member.size = len(data)
             member.mtime = int(states[-1].time)
             member.mode = 0o600

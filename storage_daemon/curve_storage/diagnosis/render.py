@@ -27,6 +27,7 @@ from curve_storage.diagnosis.report import (
     format_names,
 )
 from curve_storage.units import format_size
+from curve_storage.untrusted import printable
 
 _STYLES: Final = {
     **dict.fromkeys(("ok", "healthy", "protected"), "green"),
@@ -53,7 +54,7 @@ def select_loads(rates: Rates, view: str) -> dict[str | int, Load]:
 
 def _text(text: str) -> Text:
     """Return text without markup or control characters, because users choose names and the messages of events."""
-    return Text("".join(c if c.isprintable() else " " for c in text), style=_STYLES.get(text, ""))
+    return Text(printable(text), style=_STYLES.get(text, ""))
 
 
 def _grid(rows: Iterable[Sequence[str]]) -> Table:
@@ -82,7 +83,7 @@ def render_findings(findings: Sequence[Finding]) -> RenderableType:
                 parts += ["", Text(title, style="bold"), ""]
             parts.append(_list_findings(section))
     if problems and not sections[""]:
-        parts.insert(1, Text("\nNo problem of the cluster itself was found.", style="green"))
+        parts[1:1] = ["", Text("No problem of the cluster itself was found.", style="green")]
     return Group(*parts)
 
 
@@ -170,7 +171,7 @@ def render_protection(rows: Sequence[Protection], now: float) -> RenderableType:
         ages = (_format_age(each, now) for each in (row.backup, row.verification, row.replication, row.snapshot))
         schedules = ",".join(map(_format_schedule, row.schedules)) or "-"
         lines.append([row.name, row.verdict, *ages, schedules, ": ".join(filter(None, (row.reason, row.error)))])
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    widths = [max(len(printable(cell)) for cell in column) for column in zip(*lines, strict=True)]
     segments = []
     for line in lines:
         cells = [_text(cell) for cell in line if cell]

@@ -96,7 +96,7 @@ class Tenant:
         metadata = {"annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}}
         volume = item("PersistentVolume", name, metadata=metadata, spec=spec)
         with suppress(AlreadyExists):
-            self.kubectl.run("create", "--filename=-", stdin=json.dumps(volume))
+            self.kubectl.create(volume)
 
     def temporary(self) -> list[Any]:
         return self.system.objects("pvc,pods", f"--selector={MIGRATION_KEY}={self.move.key}")

@@ -133,7 +133,7 @@ def test_fsgroup_on_whole_filesystem_does_not_change_pvc_directories(tmp_path: P
     key = tmp_path / "pvc-of-another" / "key"
     key.parent.mkdir(mode=0o700)
     key.touch(0o600)
-    subprocess.run(command(str(tmp_path), str(os.getgid()), root_only=whole), check=True)
+    subprocess.run([*command(os.getgid(), root_only=whole), tmp_path], check=True)
     assert stat.S_IMODE(key.stat().st_mode) == mode and tmp_path.stat().st_mode & 0o2770 == 0o2770
 
 

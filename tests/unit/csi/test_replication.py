@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 
 from curve_csi.replication import claims, controller, requests, resources
-from curve_csi.replication.claims import Observed, Replica
+from curve_csi.replication.claims import Observed, Replica, check_volume_mode
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
@@ -506,3 +506,17 @@ def test_former_primary_does_not_use_the_old_volume_of_a_claim_that_the_other_si
         status = next_status(status, role, OTHER_VOLUME)
         assert (status.claims[0].state, status.claims[0].volume) == ("Conflict", OTHER_VOLUME)
         assert claims.list_outdated_volumes([resource(**dict(status))]) == {"/csi/pvc-uid"}
+
+
+@pytest.mark.parametrize(
+    ("manifest", "is_accepted"),
+    [
+        ('{"spec": {"volumeMode": "Filesystem"}}', True),
+        ('{"metadata":{"labels":{"volumeMode":"Filesystem"}},"spec":{"volumeMode":"Block"}}', False),
+        ('{"metadata":{"labels":{"volumeMode":"Filesystem"}},"spec":{}}', False),
+        ('"volumeMode":"Filesystem"', False),
+    ],
+)
+def test_only_the_spec_at_the_primary_decides_the_volume_mode(manifest: str, is_accepted: bool) -> None:
+    wanted = from_manifest(PersistentVolumeClaim, {"spec": {"volumeMode": "Filesystem"}})
+    assert (check_volume_mode(wanted, manifest) == "") == is_accepted

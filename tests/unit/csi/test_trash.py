@@ -57,9 +57,8 @@ class Cluster:
         key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace", StorageClass: "sc"}[kind]
         return from_manifest(kind, self.objects[key]) if key in self.objects else None
 
-    def run(self, verb: str, *more: str, stdin: str) -> None:
-        assert verb == "create"
-        self.changes.append(json.loads(stdin))
+    def create(self, manifest: Any) -> None:
+        self.changes.append(manifest)
 
     def __call__(self, *arguments: str) -> Any:
         return [message_to_dict(self.volume)] if "list" in arguments else self.changes.append(arguments)

@@ -32,7 +32,7 @@ def test_doctor_analyzes_a_bundle_without_a_cluster(bundle: Path) -> None:
 
 
 def test_messages_cannot_control_the_terminal(bundle: Path) -> None:
-    assert "[/bold] [2J" in CliRunner().invoke(app, ["explain", "shop/data", "--from", str(bundle)]).stdout
+    assert r"[/bold]\x1b[2J" in CliRunner().invoke(app, ["explain", "shop/data", "--from", str(bundle)]).stdout
 
 
 @pytest.mark.parametrize("length", [0, 20, 600])
@@ -46,5 +46,5 @@ def test_pure_modules_import_nothing_that_needs_linux() -> None:
     script = "import sys; from curve_storage.diagnosis import assemble, bundle, explain, impact, render"
     loaded = subprocess.check_output([sys.executable, "-c", f"{script}; print(*sys.modules)"], text=True).split()
     packages = {name.split(".")[1] for name in loaded if name.startswith("curve_storage.")}
-    assert packages == {"diagnosis", "errors", "model", "telemetry", "units"}
+    assert packages == {"diagnosis", "errors", "model", "telemetry", "units", "untrusted"}
     assert [name for name in loaded if ".telemetry." in name] == ["curve_storage.telemetry.claims"]

@@ -199,14 +199,11 @@ def test_there_is_one_paging_loop_and_one_place_that_builds_paths() -> None:
     """The import contract "One client reaches Kubernetes" also keeps HTTP libraries out of other modules."""
     assert modules_with_string("^continue$") == {"curve_kube/paging.py"}
     # The proxy adds the paths of a pod's log and port forwarding.
-    assert modules_with_string("/api/v1|/apis/") == {"curve_kube/client.py", "curve_kubectl/proxy.py"}
+    assert modules_with_string("/api/v1|/apis/") == {"curve_kube/client.py"}
 
 
 def test_plugin_lists_nothing_with_kubectl_get() -> None:
     """kubectl limits only the number of objects in a page."""
-    calls = {
-        call
-        for path in Path(ROOT, "operator/curve_kubectl").rglob("*.py")
-        for call in re.findall(r'\(\s*"get",\s*([^)]*)\)', path.read_text())
-    }
-    assert calls == {'"--raw=/version"', 'kind, reference["name"], "--ignore-not-found", "--output=json"'}
+    # No other module of the plugin can start kubectl.
+    source = Path(ROOT, "operator/curve_kubectl/processes.py").read_text()
+    assert re.findall(r'\["get", (.*)\]', source) == ['"--raw=/version"']

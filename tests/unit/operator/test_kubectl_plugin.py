@@ -63,6 +63,7 @@ PORTABLE = (
     "telemetry.claims",
     "telemetry.logs",
     "units",
+    "untrusted",
 )
 
 
@@ -89,7 +90,7 @@ def test_plugin_imports_nothing_that_needs_linux() -> None:
 )
 def test_common_options_are_taken_from_anywhere(line: str, forwarded: str | None) -> None:
     invocation = options.parse(line.split())
-    assert invocation.kubectl.command() == ["kubectl", "--context=b", "--namespace=a"]
+    assert (invocation.kubectl.options, invocation.kubectl.namespace) == (["--context=b"], "a")
     assert main.find_forwarded(invocation) == (forwarded and forwarded.split())
 
 

@@ -768,6 +768,7 @@ def replication(state: str) -> CurveReplication:
         ({}, {"data": {"spec": {"accessModes": ["ReadWriteMany"]}}}, {}, "only one node can mount"),
         ({"to_class": "nfs"}, {}, {}, "not one of Curve's.*Choose one of block, fs"),
         ({"size": "1G"}, {}, {}, "cannot shrink"),
+        ({}, {}, {"loses_encryption": True}, "does not encrypt.*--allow-unencrypted"),
         ({}, {"old": {"spec": {"hostPath": {"path": "/data"}}}}, {}, "Name the node"),
         ({}, {"old": {"spec": {"claimRef": {"uid": "of another tenant"}}}}, {}, "not bound"),
         ({}, {"data": {"metadata": {"deletionTimestamp": "now"}}}, {}, "being deleted"),
@@ -785,6 +786,11 @@ def test_migration_that_cannot_succeed_does_not_begin(
         cluster.update(name, **patch)
     with pytest.raises(CurveError, match=message):
         choose_step(replace(MOVE, **options), cluster.observe(**others), is_new_command=True)
+
+
+def test_user_can_accept_the_loss_of_encryption() -> None:
+    observed = Kubernetes().observe(loses_encryption=True)
+    assert choose_step(replace(MOVE, allow_unencrypted=True), observed, is_new_command=True).action == "patch"
 
 
 def test_only_a_scheduled_pod_prevents_a_migration_within_a_full_quota_and_a_replicated_namespace() -> None:

@@ -60,7 +60,7 @@ def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(m
     pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
     monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": from_manifest(PersistentVolumeClaim, pending)})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
     (found,) = restore.run(kubectl, lambda *_: rows, {"block": False}, request, 0, dry_run=True)
     assert (found.result, found.backup.id) == ("pending", "a-db1")
 
@@ -94,6 +94,26 @@ def test_doubtful_choice_is_explained(
     rows: list[dict[str, Any]], expected: list[str], warning: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert chosen(rows) == expected and warning in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("uids", "live", "names", "result", "is_warned"),
+    [
+        (["former", "present"], "present", [], "failed", True),
+        (["former", "present"], "", [], "failed", True),
+        (["former", "present"], "present", ["db"], "planned", True),
+        (["former", "former"], "present", [], "planned", True),
+        (["former", "former"], "", [], "planned", False),
+        (["present", "present"], "present", [], "planned", False),
+    ],
+)
+def test_backup_of_an_earlier_namespace_is_never_chosen_silently(
+    uids: list[str], live: str, names: list[str], result: str, is_warned: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = [backup("a/db", second, uid=uid) for second, uid in enumerate(uids, 1)]
+    (found,) = restore.select(lambda *_: rows, restore.Request("a", names=names, at=at(1)), lambda _: live)
+    assert found.result == result
+    assert ("another tenant's data" in capsys.readouterr().err) == is_warned
 
 
 def test_backups_of_several_clusters_are_not_mixed() -> None:
@@ -171,7 +191,7 @@ def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch
     claim = from_manifest(PersistentVolumeClaim, built(rows[0])[-1] | {"status": {"phase": phase}})
     monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": claim})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
     for time, is_mixed in ((None, True), (at(1), False)):
         restore.run(kubectl, lambda *_: rows, {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
         assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
@@ -191,7 +211,7 @@ def test_encrypted_claim_is_restored_into_a_plain_class_only_on_request(
     }
     monkeypatch.setattr(restore, "_list_claims", lambda _: {})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="curve", parameters=parameters)
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast])
+    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
     for classes, result in (({}, "failed" if is_plain else "planned"), ({"fast": "fast"}, "planned")):
         request = restore.Request("a", classes=classes)
         (found,) = restore.run(kubectl, lambda kind, *_: replies[kind], {"curve": shared}, request, 0, dry_run=True)

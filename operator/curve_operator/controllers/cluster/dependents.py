@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveFilesystem
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
@@ -40,7 +41,7 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
             if item.cluster_name == settings.name and names.FILESYSTEM_FINALIZER in item.metadata.finalizers
         ]
     if settings.metaserver is not None or settings.storage.claim_sets:
-        selector = f"{names.LABEL_CLUSTER}={settings.name}"
+        selector = selectors.match_labels({names.LABEL_CLUSTER: settings.name})
         claims = await kube.list_all(PersistentVolumeClaim, settings.namespace, labels=selector, strict=True)
     if observed.deleting and observed.cluster_id:
         volumes = await kube.list_all(PersistentVolume, strict=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects import core
 from curve_kube.objects.core import ConfigMap, Secret, Service
@@ -15,6 +16,7 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.objects.workloads import Deployment, Job, PodDisruptionBudget, StatefulSet
+from curve_kube.selectors import Selector
 from curve_operator import names, own_pods
 from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
@@ -85,7 +87,7 @@ async def observe(
 
 
 async def list_owned(
-    kube: KubeClient, kinds: Iterable[type[KubeObject]], namespace: str, selector: str
+    kube: KubeClient, kinds: Iterable[type[KubeObject]], namespace: str, selector: Selector
 ) -> list[Manifest]:
     """Return the manifests of the objects of several kinds that a label selector matches."""
     found = []
@@ -130,7 +132,7 @@ async def _list_workloads_by_cluster(
     kube: KubeClient, namespaces: Sequence[str]
 ) -> dict[tuple[str, str], OwnedObjects]:
     """Return the StatefulSets in the watched namespaces, by the namespace and name of their cluster."""
-    selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
+    selector = selectors.match_labels({names.LABEL_MANAGED_BY: names.FIELD_MANAGER})
     by_cluster: dict[tuple[str, str], list[Manifest]] = {}
     for namespace in namespaces or ("",):
         for manifest in await list_owned(kube, [StatefulSet], namespace, selector):

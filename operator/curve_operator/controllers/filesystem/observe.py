@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.catalog import kind_of
 from curve_kube.objects.core import ConfigMap, Secret, Service
@@ -125,7 +126,7 @@ async def observe(
 async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> dict[int, StoreObjects]:
     """Return the Kubernetes objects and the pods of the file system's stores, by the number of the store."""
     labels = names.store_labels(desired.spec.cluster_name, desired.name)
-    selector = ",".join(f"{key}={value}" for key, value in labels.items() if key != names.LABEL_INSTANCE)
+    selector = selectors.match_labels({key: value for key, value in labels.items() if key != names.LABEL_INSTANCE})
     manifests, pods = await asyncio.gather(
         list_owned(kube, KINDS, desired.namespace, selector),
         own_pods.list_own(kube, desired.namespace, selector),

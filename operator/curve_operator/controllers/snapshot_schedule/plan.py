@@ -14,8 +14,10 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
+from curve_kube import selectors
 from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.meta import Manifest
+from curve_kube.selectors import Selector
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector, ScheduleSpec, ScheduleStatus
 from curve_operator.api.stored_status import read_status
@@ -88,14 +90,12 @@ class SchedulePlan:
     mark: dict[str, str | None] = field(default_factory=dict)
 
 
-def selector_query(selector: LabelSelector | None) -> str:
-    """Convert a label selector into the syntax of a list request."""
+def selector_query(selector: LabelSelector | None) -> Selector:
+    """Convert a label selector into the syntax of a list request. Raises InvalidArgument for an impossible label."""
     if selector is None:
-        return ""
-    forms = {"In": "{} in ({})", "NotIn": "{} notin ({})", "Exists": "{}", "DoesNotExist": "!{}"}
-    terms = [f"{key}={value}" for key, value in selector.match_labels.items()]
-    terms += [forms[each.operator].format(each.key, ",".join(each.values)) for each in selector.match_expressions]
-    return ",".join(terms)
+        return selectors.EVERYTHING
+    terms = [selectors.match_expression(each.key, each.operator, each.values) for each in selector.match_expressions]
+    return selectors.match_all(selectors.match_labels(selector.match_labels), *terms)
 
 
 def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: datetime) -> SchedulePlan:

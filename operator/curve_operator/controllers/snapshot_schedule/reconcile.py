@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.meta import Manifest, ObjectMeta
@@ -297,7 +298,7 @@ async def _observe(
             application = claim.metadata.labels.get(names.LABEL_INSTANCE, "")
             claims.append(plan.Claim(claim.name, volume.name, class_name, _is_block(volume), application))
     snapshots = []
-    selector = f"{plan.LABEL_SCHEDULE}={schedule.name}"
+    selector = selectors.match_labels({plan.LABEL_SCHEDULE: schedule.name})
     async for item in kube.list(VolumeSnapshot, schedule.namespace, labels=selector, strict=True):
         if snapshot := retention.parse_snapshot(item):
             snapshots.append(snapshot)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -20,6 +19,7 @@ from curve_storage.cli.connect import (
     volume_ref,
 )
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size, styled_state
+from curve_storage.cli.terminal import say
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc import holder_messages
@@ -131,7 +131,7 @@ async def _release(client: MdsClient, volume_id: int, node: str) -> None:
         # The volume no longer exists, for example because its pool was abandoned.
         return
     except CurveError as error:
-        print(f"warning: failed to release the volume; it remains attached to node {node}: {error}", file=sys.stderr)
+        say(f"warning: failed to release the volume; it remains attached to node {node}: {error}", err=True)
 
 
 def acquire(volume: VolumeArgument, config: ConfigOption = None, host_socket: HostOption = None) -> None:
@@ -146,7 +146,7 @@ def acquire(volume: VolumeArgument, config: ConfigOption = None, host_socket: Ho
         await host.Acquire(volumehost_pb2.AcquireRequest(volume_id=found.volume.id), timeout=ATTACH_TIMEOUT)
 
     call_mds(config, work)
-    print(f"{volume} acquired")
+    say(f"{volume} acquired")
 
 
 def detach(
@@ -160,7 +160,7 @@ def detach(
     """Remove a volume's block device from this node, and release the volume so that other nodes can attach it."""
     host = connect_volume_host(host_socket)
     call_mds(config, lambda mds: _detach(mds, host, volume, force=force))
-    print(f"{volume} detached")
+    say(f"{volume} detached")
 
 
 async def _detach(
@@ -241,9 +241,9 @@ def extend(
                 request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
                 await host.Resize(request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
-            print(
+            say(
                 f"note: could not resize the device on node {', '.join(nodes)} from this machine: {error}",
-                file=sys.stderr,
+                err=True,
             )
 
     show_volume(call_mds(config, work), output)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
@@ -19,6 +18,7 @@ from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, sho
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
 from curve_storage.cli.progress import progress_bar
+from curve_storage.cli.terminal import say
 from curve_storage.client.backups import BackupClient, to_exception
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -81,20 +81,20 @@ async def _follow(client: BackupClient, task_id: str, description: str, *, check
         update(task.done_bytes, task.total_bytes)
         if task.state == pb.STATE_RUNNING and to_exception(task.error).retryable and task.error.what != shown:
             shown = task.error.what
-            print(f"waiting: {to_exception(task.error)}", file=sys.stderr)
+            say(f"waiting: {to_exception(task.error)}", err=True)
 
     try:
         with progress_bar(description) as update:
             return await client.wait(task_id, report, check=check)
     except asyncio.CancelledError:
-        print(f"The task continues. To stop it, run: curve backup cancel {task_id}", file=sys.stderr)
+        say(f"The task continues. To stop it, run: curve backup cancel {task_id}", err=True)
         raise
 
 
-def _show_result(result: pb.Task | pb.Backup, output: Format, text: str) -> None:
+def _show_result(result: pb.Task | pb.Backup, output: Format, *lines: str) -> None:
     if result.state == pb.STATE_RUNNING:
-        text = f"Started task {result.id}. Follow it with `curve backup tasks`."
-    show(message_to_dict(result), output, lambda out: out.print(Text(text)))
+        lines = (f"Started task {result.id}. Follow it with `curve backup tasks`.",)
+    show(message_to_dict(result), output, lambda _: say(*lines))
 
 
 def _list_problems(task: pb.Task) -> list[str]:
@@ -106,7 +106,7 @@ def _show_list(rows: list[dict[str, Any]], columns: tuple[Column, ...], output: 
     show_rows(rows, columns, output, empty=empty)
     for row in rows:
         if output == Format.TABLE and row["error"]["code"]:
-            print(f"{row['id']}: {to_exception(pb.Error(**row['error']))}")
+            say(f"{row['id']}: {to_exception(pb.Error(**row['error']))}")
 
 
 @app.command()
@@ -217,7 +217,7 @@ def list_backups(
     if latest:
         for backup in backups:
             if not backup.name:
-                print(f"warning: a newer backup may be unreadable: {to_exception(backup.error)}", file=sys.stderr)
+                say(f"warning: a newer backup may be unreadable: {to_exception(backup.error)}", err=True)
         backups = list({each.volume_path: each for each in backups if each.state == pb.STATE_DONE}.values())
     _show_list(list(map(message_to_dict, backups)), BACKUP_COLUMNS, output, "There are no backups.")
 
@@ -234,7 +234,7 @@ def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOp
     if task.state == pb.STATE_DONE:
         _show_result(task, output, f"Backup {task.source} is intact ({size(task.total_bytes)} of data).")
     elif isinstance(error := to_exception(task.error), Corruption):
-        _show_result(task, output, "\n".join([*_list_problems(task), str(error)]))
+        _show_result(task, output, *_list_problems(task), str(error))
         raise typer.Exit(EXIT_DAMAGED)
     else:
         raise error
@@ -296,7 +296,7 @@ def restore(
         if not task.problems:
             return _show_result(task, output, f"Restored {task.source} as {task.target}.")
         summary = f"Restored {task.source} as {task.target} in part. What is listed above is lost and reads as zeros."
-        _show_result(task, output, "\n".join([*_list_problems(task), summary]))
+        _show_result(task, output, *_list_problems(task), summary)
         raise typer.Exit(EXIT_DAMAGED)
 
     call_service(config, work)
@@ -328,7 +328,7 @@ def tasks(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> N
 def cancel(task: Annotated[str, typer.Argument(help="The task's ID.")], config: ConfigOption = None) -> None:
     """Stop a task. What it has written so far is removed in the background."""
     call_service(config, lambda client: client.rpc.CancelTask(pb.TaskRef(id=task)))
-    print(f"Cancelled task {task}.")
+    say(f"Cancelled task {task}.")
 
 
 async def copy_volume(config: Path | None, volume: mds_pb2.VolumeRef, sn: int, target: pb.Target) -> pb.Task:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +15,7 @@ from curve_storage.cli.commands.volume import EncryptedOption, PathArgument, Vol
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
+from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import FullCopyRequired
 from curve_storage.proto import backups_pb2, mds_pb2, snapshots_pb2
 from curve_storage.rpc.mds_client import MdsClient
@@ -101,7 +101,7 @@ def clone(
                     snapshots_pb2.CloneRequest(source=ref, target=target)
                 )
             except FullCopyRequired as error:
-                print(f"Making a full copy, because {error.what}.", file=sys.stderr)
+                say(f"Making a full copy, because {error.what}.", err=True)
             else:
                 return reply.volume
         return await _copy(config, client, ref, target)
@@ -136,6 +136,6 @@ def rollback(
     """Replace the contents of a detached volume with those of one of its snapshots. All snapshots are kept."""
     request = snapshots_pb2.RollbackRequest(snapshot=snapshot_ref(snapshot), request_id=secrets.token_hex(8))
     if not yes:
-        typer.confirm(f"Permanently replace the volume's present contents with {snapshot}?", abort=True)
+        confirm(f"Permanently replace the volume's present contents with {snapshot}?")
     reply = call_mds(config, lambda mds: mds.snapshots.Rollback(request), _TIMEOUT_SECONDS)
     show_volume(message_to_dict(reply.volume), output)

@@ -10,6 +10,7 @@ import typer
 
 from curve_storage.cli.commands.diagnose import MetricsOption, open_collector
 from curve_storage.cli.connect import ConfigOption
+from curve_storage.cli.terminal import say
 from curve_storage.errors import InUse
 
 
@@ -36,7 +37,7 @@ async def _serve(port: int, actions: bool, metrics: list[str] | None, config: Pa
         )
         try:
             async with serving(create_app(backend), "127.0.0.1", port) as bound:
-                print(f"Dashboard: http://127.0.0.1:{bound}/login#token={access.token}", flush=True)
+                say(f"Dashboard: http://127.0.0.1:{bound}/login#token={access.token}")
                 await asyncio.Event().wait()
         except OSError as error:
             raise InUse(f"cannot serve the dashboard: {error.strerror}", todo="Choose another --port") from error

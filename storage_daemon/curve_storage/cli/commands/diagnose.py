@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
@@ -16,6 +17,7 @@ from curve_storage.cli import diagnosis
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
+from curve_storage.cli.terminal import say
 from curve_storage.client.config import find_config_file, load_client_config
 from curve_storage.diagnosis import bundle, render
 from curve_storage.diagnosis.explain import explain as explain_claim
@@ -202,4 +204,5 @@ def _read_logs(layout: PlaygroundLayout) -> Iterator[tuple[str, bytes]]:
 
 def print_state(metrics: MetricsOption = None, config: ConfigOption = None) -> None:
     """Print the cluster's state as JSON, for `kubectl curve`."""
-    print(msgspec.json.encode(_sample(config, metrics)[0]).decode())
+    # Unlike msgspec, the standard encoder escapes everything but printable ASCII.
+    say(json.dumps(json.loads(msgspec.json.encode(_sample(config, metrics)[0]))))

@@ -8,6 +8,7 @@ import typer
 
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.output import Format, message_to_dict, show
+from curve_storage.cli.terminal import say
 from curve_storage.proto import mds_pb2
 
 app = typer.Typer(
@@ -33,4 +34,4 @@ def show_level(config: ConfigOption = None, output: OutputOption = Format.TABLE)
 def raise_level(config: ConfigOption = None) -> None:
     """Raise the feature level now, if all daemons support it. This rules out a rollback to the previous release."""
     reply = call_mds(config, lambda mds: mds.admin.RaiseFeatureLevel(mds_pb2.Empty()))
-    print(describe_level(message_to_dict(reply)))
+    say(describe_level(message_to_dict(reply)))

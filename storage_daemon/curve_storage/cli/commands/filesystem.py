@@ -29,7 +29,6 @@ from curve_storage.cli.lookup import find_mount
 from curve_storage.cli.output import (
     Column,
     Format,
-    console,
     message_to_dict,
     show_fields,
     show_rows,
@@ -37,6 +36,7 @@ from curve_storage.cli.output import (
     styled_state,
     table,
 )
+from curve_storage.cli.terminal import console, say
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import FailedPrecondition, InvalidArgument
@@ -182,13 +182,13 @@ def create(
     with stored_options_only():
         filesystem, stored = run_on_cluster(config, work)
     if ignored := sorted(key for key, value in given.items() if stored.get(key) != value):
-        typer.echo(
+        say(
             f"warning: {name} already exists with different store options, so these were ignored: "
             f"{', '.join(ignored)}. To change them, run `curve fs set-store {name}`",
             err=True,
         )
     elif filesystem.store.startswith("s3://") and "access_key_id" not in stored:
-        typer.echo("note: no S3 key is stored, so every volume host needs its own identity for the bucket", err=True)
+        say("note: no S3 key is stored, so every volume host needs its own identity for the bucket", err=True)
     _show(filesystem, output)
 
 
@@ -229,7 +229,7 @@ def set_store(
 
     with stored_options_only():
         run_on_cluster(config, work)
-    print(f"the store options of {name} were changed")
+    say(f"the store options of {name} were changed")
 
 
 def _refuse_unless_empty(used: QuotaUsage, where: str) -> None:
@@ -274,7 +274,7 @@ def delete(
         )
 
     run_on_cluster(config, work)
-    print(f"{name} deleted")
+    say(f"{name} deleted")
 
 
 @app.command("list")
@@ -316,7 +316,7 @@ def mount(
             for each in missing:
                 each.rmdir()
         raise
-    print(f"{name} is mounted at {mounted.path}")
+    say(f"{name} is mounted at {mounted.path}")
 
 
 def _mount_point(directory: str) -> Path:
@@ -341,7 +341,7 @@ def umount(
     """Unmount a file system, and wait until all written data is stored."""
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
     call_volume_host(host_socket, lambda host: host.UnmountFilesystem(request), HOST_TIMEOUT)
-    print(f"{request.path} unmounted")
+    say(f"{request.path} unmounted")
 
 
 @app.command()
@@ -407,7 +407,7 @@ def release(
         await eviction.release(cluster, name, mount_id)
         return mount_id
 
-    print(f"mount {run_on_cluster(config, work):016x} released")
+    say(f"mount {run_on_cluster(config, work):016x} released")
 
 
 @app.command()
@@ -428,7 +428,7 @@ def publish(
     """
     request = pb.PublishRequest(name=name, remove=nodes) if remove else pb.PublishRequest(name=name, add=nodes)
     known = run_on_cluster(config, lambda cluster: cluster.mds.filesystems.Publish(request))
-    print(f"{name} is published to {', '.join(known.nodes) or 'no node'}")
+    say(f"{name} is published to {', '.join(known.nodes) or 'no node'}")
 
 
 @app.command()
@@ -539,13 +539,15 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
     )
     show_fields(data, fields, output)
     if backlog.objects and output is Format.TABLE:
-        print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
+        say("", f"{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
         console().print("", table(rows, _TREE_COLUMNS))
         if any(each["refused"] for each in rows):
-            print(
-                "\nThe store is nearly full, so writes are refused where a directory and its snapshots take more than "
-                "its size.\nDelete some of those snapshots, or enlarge the store."
+            say(
+                "",
+                "The store is nearly full, so writes are refused where a directory and its snapshots take more than "
+                "its size.",
+                "Delete some of those snapshots, or enlarge the store.",
             )
     if deleted and output is Format.TABLE:
         console().print("", table(deleted, _DELETED_TREE_COLUMNS))
@@ -614,4 +616,4 @@ def delete_directory(
         await quotas.delete(cluster, name, directory.strip("/"), to_trash=not purge)
 
     run_on_cluster(config, work)
-    print(f"{directory} deleted")
+    say(f"{directory} deleted")

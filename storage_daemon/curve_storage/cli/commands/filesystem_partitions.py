@@ -6,15 +6,16 @@ import os
 from typing import Annotated, Any
 
 import typer
-from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Column, Format, printable, show_rows, size
+from curve_storage.cli.output import Column, Format, show_rows, size
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions, quotas
 from curve_storage.fs.protocol.model import INO_BITS, MAX_PARTITIONS
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.untrusted import printable
 
 _COLUMNS = (
     Column("PARTITION", lambda r: str(r["number"]), right=True),
@@ -23,7 +24,7 @@ _COLUMNS = (
     Column("MEMBERS", lambda r: ",".join(map(str, r["members"]))),
     Column("FILES", lambda r: str(r["files"]) if r["available"] else "-", right=True),
     Column("DATA", lambda r: size(r["bytes"]) if r["available"] else "-", right=True),
-    Column("DIRECTORIES", lambda r: Text("\n".join(r["directories"]) if r["available"] else "(no reply)")),
+    Column("DIRECTORIES", lambda r: r["directories"] if r["available"] else "(no reply)"),
 )
 
 
@@ -46,7 +47,7 @@ def show_partitions(
     rows = run_on_cluster(config, work)
     show_rows(rows, _COLUMNS, output, empty="")
     if len({(each["pool_id"], each["copyset_id"]) for each in rows}) < len(rows):
-        typer.echo("note: some partitions share a copyset and its leader, because the pool has too few", err=True)
+        say("note: some partitions share a copyset and its leader, because the pool has too few", err=True)
 
 
 async def _describe(cluster: Cluster, name: str) -> list[dict[str, Any]]:

@@ -13,7 +13,8 @@ from rich.text import Text
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Column, Format, format_timestamp, printable, show, show_rows, size, table
+from curve_storage.cli.output import Column, Format, format_timestamp, show, show_rows, size, table
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.admin.lifecycle import admin_access
@@ -22,6 +23,7 @@ from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.fs.snapshots import capture, catalog, restore
 from curve_storage.units import parse_size
+from curve_storage.untrusted import printable
 
 app = typer.Typer(help="Take, list, restore and delete snapshots of quota directories.", no_args_is_help=True)
 
@@ -140,7 +142,7 @@ def delete(name: NameArgument, snapshot: SnapshotArgument, config: ConfigOption 
             await catalog.delete(metadata, snapshot)
 
     run_on_cluster(config, work)
-    print(f"{snapshot} deleted")
+    say(f"{snapshot} deleted")
 
 
 def clone(
@@ -180,4 +182,4 @@ def _create_directories(
     if not (created := run_on_cluster(config, work)):
         raise restore.exists_error(into or name, target.name)
     for each in created:
-        print(f"{printable(each)} created")
+        say(f"{printable(each)} created")

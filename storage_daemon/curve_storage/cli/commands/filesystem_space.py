@@ -11,6 +11,7 @@ from rich.console import Console
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, show, show_rows, size
+from curve_storage.cli.terminal import console, say
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import InvalidArgument
@@ -29,7 +30,7 @@ _RECORD_COLUMNS = (
     Column("OFFSET", lambda r: str(r["offset"]), right=True),
     Column("LENGTH", lambda r: str(r["length"]), right=True),
     Column("VERSION", lambda r: str(r["version"]), right=True),
-    Column("STORED IN", lambda r: "\n".join(r["objects"]) or f"({r['kind']})"),
+    Column("STORED IN", lambda r: list(r["objects"]) or f"({r['kind']})"),
 )
 
 
@@ -61,7 +62,7 @@ def compact(
         async with open_session(cluster, name) as session:
             root = await paths.resolve(session.metadata, path)
             compactor = Compactor(session, TokenBucket(rate, cluster.clock.monotonic()))
-            with Console(stderr=True).status("compacting") as status:
+            with console(err=True).status("compacting") as status:
                 return await compactor.compact_tree(root, threshold, lambda totals: status.update(_describe(totals)))
 
     totals = run_on_cluster(config, work)
@@ -108,7 +109,7 @@ def gc(
     def render(out: Console) -> None:
         summary = f"{found.objects} orphaned objects ({size(found.bytes)})"
         if dry_run:
-            out.print(*found.names, f"found {summary}", sep="\n")
+            say(*found.names, f"found {summary}")
         else:
             out.print(f"deleted {size(deleted)} of garbage and {summary}")
         if found.kept_objects:

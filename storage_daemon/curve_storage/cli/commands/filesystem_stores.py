@@ -13,6 +13,7 @@ from curve_storage.cli.commands.filesystem import EndpointOption, NameArgument, 
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, show_rows, size
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, InvalidArgument
 from curve_storage.fs.admin import stores
@@ -102,7 +103,7 @@ def add(
     options = store_options(location, endpoint, region, ca_file, s3_option)
     with stored_options_only():
         store_id = run_on_cluster(config, lambda cluster: stores.add(cluster, name, location, options, cold_after))
-    print(f"{location} is store {store_id} of {name}")
+    say(f"{location} is store {store_id} of {name}")
 
 
 @app.command()
@@ -125,11 +126,11 @@ def drain(
                 if phase is StorePhase.OPEN:
                     raise Aborted(f"the drain of store {store_id} was cancelled", where=name)
                 if shown != (shown := await _describe(admin, admin.stores.table, store_id)):
-                    typer.echo(shown, err=True)
+                    say(shown, err=True)
                 await asyncio.sleep(_POLL_SECONDS)
             return phase
 
-    print(f"store {store_id} of {name} is {run_on_cluster(config, work)}")
+    say(f"store {store_id} of {name} is {run_on_cluster(config, work)}")
 
 
 @app.command()
@@ -141,4 +142,4 @@ def reopen(name: NameArgument, store_id: StoreArgument, config: ConfigOption = N
             await admin.cancel_drain(store_id)
 
     run_on_cluster(config, work)
-    print(f"store {store_id} of {name} is open")
+    say(f"store {store_id} of {name} is open")

@@ -26,7 +26,8 @@ from curve_storage.cli.commands.filesystem import (
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Format, printable, show, size
+from curve_storage.cli.output import Format, show, size
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.fs.admin import lifecycle
@@ -75,7 +76,7 @@ def dump(
 
     with _local_files(file):
         pairs = run_on_cluster(config, lambda cluster: dumps.save(cluster, name, file, keep_hours * 3600))
-        print(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
+        say(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
 
 
 def import_(
@@ -125,8 +126,8 @@ def import_(
     with _local_files(file):
         lacking = run_on_cluster(config, work)
     for path in lacking:
-        print(f"{printable(path)}: some of its objects are missing")
-    print(f"{name} imported")
+        say(f"{path}: some of its objects are missing")
+    say(f"{name} imported")
     if lacking:
         raise typer.Exit(EXIT_DAMAGED)
 
@@ -136,7 +137,7 @@ def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
     from curve_storage.fs.admin import fsck as checking
 
     repaired = run_on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
-    print(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
+    say(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
 
 
 def fsck(
@@ -155,7 +156,7 @@ def fsck(
 
     def render(out: Console) -> None:
         for each in report.findings:
-            out.print(Text(f"{printable(each.path) or '(no path)'}, inode {each.ino}: {each.what}"))
+            out.print(Text(f"{each.path or '(no path)'}, inode {each.ino}: {each.what}"))
         if report.unnamed:
             out.print(
                 f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file; they may be garbage "

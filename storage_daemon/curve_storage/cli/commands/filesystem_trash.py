@@ -11,8 +11,9 @@ from rich.text import Text
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Column, Format, format_timestamp, printable, show_rows, size
+from curve_storage.cli.output import Column, Format, format_timestamp, show_rows, size
 from curve_storage.cli.progress import progress_bar
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin.lifecycle import admin_access
@@ -20,6 +21,7 @@ from curve_storage.fs.maintenance import trash
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.trash import ListTrash, SetTrashRetention
+from curve_storage.untrusted import printable
 
 app = typer.Typer(help="List, restore and purge deleted files and quota directories.", no_args_is_help=True)
 
@@ -111,9 +113,9 @@ def restore(
             return report, purged
 
     report, purged = run_on_cluster(config, work)
-    print(f"restored {report.restored} entries")
+    say(f"restored {report.restored} entries")
     for item in report.skipped:
-        print(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
+        say(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
     if purged:
         raise FailedPrecondition(
             "the restore may be incomplete: entries that were deleted at about the same time or later have been purged "
@@ -140,7 +142,7 @@ def purge(name: NameArgument, path: PathArgument = "/", yes: YesOption = False, 
             await trash.purge(metadata, items)
         return len(items)
 
-    print(f"purged {run_on_cluster(config, work)} entries")
+    say(f"purged {run_on_cluster(config, work)} entries")
 
 
 @app.command()
@@ -152,14 +154,14 @@ def enable(
 ) -> None:
     """Keep deleted files in the trash, or change for how long. The time also applies to those already there."""
     run_on_cluster(config, lambda cluster: _set_retention(cluster, name, days * _SECONDS_PER_DAY, yes))
-    print(f"{name} keeps deleted files for {days} days")
+    say(f"{name} keeps deleted files for {days} days")
 
 
 @app.command()
 def disable(name: NameArgument, yes: YesOption = False, config: ConfigOption = None) -> None:
     """Stop keeping deleted files, and purge those in the trash. Deleted quota directories are still kept for a day."""
     run_on_cluster(config, lambda cluster: _set_retention(cluster, name, 0, yes))
-    print(f"{name} does not keep deleted files")
+    say(f"{name} does not keep deleted files")
 
 
 async def _set_retention(cluster: Cluster, name: str, seconds: int, confirmed: bool) -> None:

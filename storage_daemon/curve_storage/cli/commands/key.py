@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import typer
 from curve_storage.cli import key_generation
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
+from curve_storage.cli.terminal import say
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import DeadlineExceeded, NoBackupStore, Unavailable
@@ -46,7 +46,7 @@ def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) 
     rows, doubts = asyncio.run(_collect(config))
     show_rows(rows, COLUMNS, output, empty="There are no keys and no backups.")
     for doubt in doubts:
-        print(f"warning: {doubt}", file=sys.stderr)
+        say(f"warning: {doubt}", err=True)
 
 
 async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
-import sys
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any
 
@@ -24,6 +23,7 @@ from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_
 from curve_storage.cli.commands.volume import PropertyOption, parse_labels, parse_properties
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
+from curve_storage.cli.terminal import confirm, say
 from curve_storage.client import metadata_backup
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -68,7 +68,7 @@ def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
 
 
 def _print_progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    say(text, err=True)
 
 
 def _read_records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True) -> tuple[dict[str, bytes], str]:
@@ -214,9 +214,9 @@ def _show(state: pb.State, output: Format) -> None:
 
     def render(out: Console) -> None:
         last = f"restored at {data['restored']}" if data["restored"] else "never restored"
-        out.print(f"being restored: {state.restoring}" if state.restoring else last, markup=False)
+        out.print(f"being restored: {state.restoring}" if state.restoring else last)
         for finding in state.findings:
-            out.print(f"{finding.kind} {finding.id}: {finding.message}", markup=False)
+            out.print(f"{finding.kind} {finding.id}: {finding.message}")
 
     show(data, output, render)
 
@@ -236,7 +236,7 @@ def accept(
     """Accept the differences that a restore found. This permanently gives up the data in copysets that it skipped."""
     findings = call_mds(config, lambda mds: mds.metadata.GetState(pb.Empty())).findings
     if not yes and any(each.kind.endswith("_skipped") and (not ids or each.id in ids) for each in findings):
-        typer.confirm("Permanently give up the data in the skipped copysets, even if their disks return?", abort=True)
+        confirm("Permanently give up the data in the skipped copysets, even if their disks return?")
     call_mds(config, lambda mds: mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,6 +10,7 @@ import typer
 from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Format, show_fields, size
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition
 from curve_storage.fs.admin import lifecycle
@@ -58,9 +58,9 @@ def check_store(
     report = run_on_cluster(config, work)
     _show(report, output)
     if report.index_problems:
-        print(f"The index is damaged. Run `curve fs rebuild-store {volume}`.", file=sys.stderr)
+        say(f"The index is damaged. Run `curve fs rebuild-store {volume}`.", err=True)
     elif report.damaged:
-        print("Some objects are damaged. `curve fs fsck NAME --data` names their files.", file=sys.stderr)
+        say("Some objects are damaged. `curve fs fsck NAME --data` names their files.", err=True)
     if report.index_problems or report.damaged:
         raise typer.Exit(_EXIT_DAMAGED)
 
@@ -84,7 +84,7 @@ def rebuild_store(
 
     def progress(scanned: int) -> None:
         if scanned % GiB == 0:
-            print(f"scanned {size(scanned)}", file=sys.stderr)
+            say(f"scanned {size(scanned)}", err=True)
 
     async def work(cluster: Cluster) -> Report:
         marks = await lifecycle.markers_on_object_servers(cluster, location)

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 from rich.status import Status
 from rich.text import Text
 
 from curve_storage.cli.connect import OutputOption
 from curve_storage.cli.output import Column, Format, show_rows, size
+from curve_storage.cli.terminal import console, say
 from curve_storage.client.config import CONFIG_VARIABLE, PLAYGROUND_VARIABLE, SYSTEM_CONFIG, playground_directory
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.playground import Playground, PlaygroundOptions
@@ -55,7 +55,7 @@ class ProgressPrinter:
     """Prints progress to standard error: one updating line on a terminal, and otherwise one line per step."""
 
     def __init__(self) -> None:
-        self._console = Console(stderr=True, highlight=False)
+        self._console = console(err=True)
         self._started = time.monotonic()
         self._last = ""
         self._status: Status | None = None
@@ -136,10 +136,9 @@ def up(
         layout = asyncio.run(playground.up(options, timeout=timeout))
     finally:
         seconds = steps.stop()
-    out = Console(highlight=False, soft_wrap=True)
-    out.print(
-        f"The playground is [bold green]healthy[/bold green]: {layout.describe()} ({seconds:.1f} s). It keeps running."
-    )
+    out = console()
+    details = f": {layout.describe()} ({seconds:.1f} s). It keeps running."
+    out.print(Text.assemble("The playground is ", ("healthy", "bold green"), details), soft_wrap=True)
     is_root = os.geteuid() == 0
     if layout.state.volumehost and not is_root:
         out.print("Block devices and mounts need root. Without it, you can use volumes over NBD.")
@@ -181,21 +180,23 @@ def _print_next_steps(layout: PlaygroundLayout, *, block_device: bool, mounts: b
     if layout.state.volumehost and layout.state.metaservers and mounts:
         steps += [("curve fs create shared", ""), ("curve fs mount shared /mnt/shared", "")]
     steps.append(("curve playground down", "stops it; add --delete to remove its data"))
-    print("\nNext steps:\n")
+    say("", "Next steps:", "")
     for command, comment in steps:
-        print(f"  {command:<36}  # {comment}" if comment else f"  {command}")
+        say(f"  {command:<36}  # {comment}" if comment else f"  {command}")
 
 
 class DemoPrinter:
     """Prints one line for each step of the demo. On a terminal, it also shows what the demo is waiting for."""
 
     def __init__(self) -> None:
-        self._console = Console(highlight=False, soft_wrap=True)
+        self._console = console()
         self._started = time.monotonic()
         self._status = self._console.status("starting")
 
     def __enter__(self) -> DemoPrinter:
-        self._console.print("[bold]Curve demo[/bold]: write data, kill a storage daemon, and read everything back\n")
+        summary = ": write data, kill a storage daemon, and read everything back"
+        self._console.print(Text.assemble(("Curve demo", "bold"), summary))
+        self._console.print()
         if self._console.is_terminal:
             self._status.start()
         return self
@@ -229,10 +230,10 @@ def demo(
     """
     with DemoPrinter() as printer:
         result = asyncio.run(run_demo(directory or playground_directory(), printer, timeout=timeout))
-    print(f"\nNo data was lost. The playground keeps running in {result.layout.directory}.")
-    print(f"Dashboard: {result.dashboard_link}")
+    say("", f"No data was lost. The playground keeps running in {result.layout.directory}.")
+    say(f"Dashboard: {result.dashboard_link}")
     if os.geteuid() != 0:
-        print("To see block devices and the shared file system too, run the demo as root.")
+        say("To see block devices and the shared file system too, run the demo as root.")
     _print_next_steps(result.layout, block_device=result.block_device, mounts=result.mounts)
 
 
@@ -249,13 +250,13 @@ def down(
     finally:
         steps.stop()
     for problem in problems:
-        print(f"warning: {problem}", file=sys.stderr)
+        say(f"warning: {problem}", err=True)
     if not existed:
-        print(f"There is no playground in {playground.directory}.")
+        say(f"There is no playground in {playground.directory}.")
     elif delete:
-        print("The playground is down, and its data is deleted.")
+        say("The playground is down, and its data is deleted.")
     else:
-        print(f"The playground is down. Its data is kept in {playground.directory} for the next `up`.")
+        say(f"The playground is down. Its data is kept in {playground.directory} for the next `up`.")
     if problems:
         raise typer.Exit(1)
 
@@ -319,4 +320,4 @@ def logs(
 
 def _print_lines(name: str, lines: list[str]) -> None:
     for line in lines:
-        print(f"{name}: {line}", flush=True)
+        say(f"{name}: {line}")

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Annotated
 
 import typer
 from rich.console import Console
-from rich.text import Text
 
 from curve_storage.cli.commands.backup import call_service
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, volume_ref
 from curve_storage.cli.output import Column, Format, format_timestamp, message_to_dict, show, show_rows, size
+from curve_storage.cli.terminal import say
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.replications import DEFAULT_INTERVAL_SECONDS, role_name
 from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
@@ -57,7 +56,7 @@ def _show(replication: pb.Replication, output: Format) -> None:
         if replication.HasField("last_point"):
             lines.append(f"The last point was taken at {format_timestamp(replication.last_point.taken_ms)}.")
         lines += [f"{each.key} is {each.path}" for each in replication.volumes if each.key != each.path]
-        out.print(Text("\n".join([*lines, *_list_notes(replication)])))
+        say(*lines, *_list_notes(replication))
 
     show(message_to_dict(replication), output, render)
 
@@ -74,7 +73,7 @@ async def _wait(
         if is_done(replication):
             return replication
         if replication.message not in ("", shown):
-            print(shown := replication.message, file=sys.stderr)
+            say(shown := replication.message, err=True)
         if loop.time() >= deadline:
             raise DeadlineExceeded(
                 f"the change has not finished within {timeout:g} s, and continues",
@@ -162,7 +161,7 @@ def list_replications(config: ConfigOption = None, output: OutputOption = Format
     show_rows([message_to_dict(each) for each in replications], COLUMNS, output, empty="There are no replications.")
     for each in replications if output == Format.TABLE else ():
         for note in _list_notes(each):
-            print(f"{each.name}: {note}")
+            say(f"{each.name}: {note}")
 
 
 @app.command()
@@ -211,4 +210,4 @@ def delete(name: NameArgument, timeout: TimeoutOption = _TIMEOUT_SECONDS, config
             await _wait(client, name, timeout, lambda now: now.phase != pb.PHASE_DELETING)
 
     call_service(config, work)
-    print(f"Deleted replication {name} at this site.")
+    say(f"Deleted replication {name} at this site.")

@@ -11,6 +11,7 @@ from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.lookup import find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, show, table
+from curve_storage.cli.terminal import say
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 
@@ -47,7 +48,7 @@ def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.
 
 def _set_enabled(config: ConfigOption, name: str, enabled: bool) -> None:
     call_mds(config, lambda mds: mds.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name=name, enabled=enabled)))
-    print(f"scheduler {name} is {'on' if enabled else 'off'}")
+    say(f"scheduler {name} is {'on' if enabled else 'off'}")
 
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A scheduler listed by `curve scheduler status`.")]
@@ -80,4 +81,4 @@ def rapid_leader(
         await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool_id))
 
     call_mds(config, work)
-    print("leaders are being rebalanced")
+    say("leaders are being rebalanced")

@@ -14,6 +14,7 @@ from curve_storage.cli.commands.volume import parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.cli.progress import progress_bar
+from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, InvalidArgument
 from curve_storage.proto import snapshots_pb2 as pb
@@ -128,7 +129,7 @@ def delete(
         await client.snapshots.Delete(request)
 
     call_mds(config, work)
-    print(f"group {request.group} deleted" if request.group else f"{snapshot} deleted")
+    say(f"group {request.group} deleted" if request.group else f"{snapshot} deleted")
 
 
 @app.command()

@@ -7,7 +7,7 @@ import time
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -19,12 +19,12 @@ from curve_storage.cli.output import (
     message_to_dict,
     percent,
     print_trimmed,
-    printable,
     show,
     size,
     styled_state,
     table,
 )
+from curve_storage.cli.terminal import console
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError, Unavailable
@@ -91,7 +91,7 @@ async def _fetch_backups(client: MdsClient, config: ClientConfig) -> dict[str, A
 
 
 def _describe_backups(backups: dict[str, Any]) -> Text:
-    error = printable(backups["error"])
+    error = backups["error"]
     if backups["store"] is None:
         return Text(f"unknown: {error}", style="yellow")
     if not backups["store"]:
@@ -101,7 +101,7 @@ def _describe_backups(backups: dict[str, Any]) -> Text:
 
 
 async def _watch(config: ClientConfig, timeout: float) -> None:
-    with Live(Text("connecting to the MDS …"), console=Console(highlight=False), auto_refresh=False) as live:
+    with Live(Text("connecting to the MDS …"), console=console(), auto_refresh=False) as live:
         async with connect_mds(config, timeout) as client:
             while True:
                 try:

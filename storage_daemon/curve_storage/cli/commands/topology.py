@@ -12,7 +12,8 @@ import typer
 from curve_storage.cli.commands.status import POOL_COLUMNS
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.lookup import daemon_kind, find_chunkserver, find_pool
-from curve_storage.cli.output import Column, Format, message_to_dict, percent, printable, show_rows, size, styled_state
+from curve_storage.cli.output import Column, Format, message_to_dict, percent, show_rows, size, styled_state
+from curve_storage.cli.terminal import confirm, say
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -144,19 +145,19 @@ def drain(
     The drain is refused if no other chunkserver can take the replicas, as in a cluster with three disks.
     """
     name = _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_PENDING, require_destination=not force)
-    print(f"{name} is being drained; watch it with `curve chunkserver list`")
+    say(f"{name} is being drained; watch it with `curve chunkserver list`")
 
 
 @chunkservers.command()
 def activate(chunkserver: ChunkServerArgument, config: ConfigOption = None) -> None:
     """Cancel the drain of a chunkserver, and clear the failure history of its disk."""
-    print(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_READWRITE)} accepts new data again")
+    say(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_READWRITE)} accepts new data again")
 
 
 @chunkservers.command()
 def retire(chunkserver: ChunkServerArgument, config: ConfigOption = None) -> None:
     """Permanently remove a chunkserver from the cluster. It must have been drained."""
-    print(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_RETIRED)} is retired")
+    say(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_RETIRED)} is retired")
 
 
 @pools.command("list")
@@ -203,7 +204,7 @@ def create_pool(
 def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], config: ConfigOption = None) -> None:
     """Delete a pool that has no volumes or file systems. Safe to repeat."""
     call_mds(config, lambda mds: mds.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name)), POOL_CREATE_TIMEOUT)
-    print(f"pool {name} deleted")
+    say(f"pool {name} deleted")
 
 
 @pools.command("abandon")
@@ -222,13 +223,13 @@ def abandon_pool(
         return call_mds(config, lambda mds: mds.topology.AbandonPool(request), POOL_CREATE_TIMEOUT)
 
     found = call(dry_run=True)
-    print(printable(f"pool {name}: {found.cause}"))
+    say(f"pool {name}: {found.cause}")
     show_rows(list(map(message_to_dict, found.volumes)), ABANDONED_COLUMNS, Format.TABLE, empty="It has no volumes.")
     if not yes:
         lost = f"{len(found.volumes)} volume(s) and {found.snapshots} snapshot(s)"
-        typer.confirm(f"Permanently delete the pool with {lost}, even if its disk returns?", abort=True)
+        confirm(f"Permanently delete the pool with {lost}, even if its disk returns?")
     call(pool_id=found.pool_id)
-    print(f"pool {name} abandoned")
+    say(f"pool {name} abandoned")
 
 
 @copysets.command("list")

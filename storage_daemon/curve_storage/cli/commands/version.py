@@ -9,13 +9,14 @@ import typer
 from curve_storage import __version__
 from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, call_mds
 from curve_storage.cli.output import Format, show_fields
+from curve_storage.cli.terminal import say
 from curve_storage.proto import mds_pb2
 
 
 def print_and_exit(is_requested: bool) -> None:
     """Handle `--version`, which needs no cluster."""
     if is_requested:
-        print(f"curve {__version__}")
+        say(f"curve {__version__}")
         raise typer.Exit
 
 

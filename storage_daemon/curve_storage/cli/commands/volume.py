@@ -9,6 +9,7 @@ import typer
 
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
+from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import InvalidArgument
 from curve_storage.model import volume_properties
 from curve_storage.model.holder import Holder, describe_holder, get_node_name
@@ -247,7 +248,7 @@ def delete(
     """Move a volume to the trash, where it can be recovered for a limited time, or delete an empty directory."""
     request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force, keep_snapshots=keep_snapshots)
     call_mds(config, lambda mds: mds.namespace.DeleteVolume(request))
-    print(f"{volume} deleted" + ("" if force else "; `curve volume recover` brings it back"))
+    say(f"{volume} deleted" + ("" if force else "; `curve volume recover` brings it back"))
 
 
 @app.command()
@@ -333,7 +334,7 @@ def purge(
 ) -> None:
     """Permanently delete the volumes in the trash."""
     if not yes:
-        typer.confirm("Permanently delete the volumes in the trash?", abort=True)
+        confirm("Permanently delete the volumes in the trash?")
     request = mds_pb2.PurgeTrashRequest(older_than_ms=int(older_than * 3_600_000))
     reply = call_mds(config, lambda mds: mds.namespace.PurgeTrash(request))
-    print(f"{reply.purged} volumes purged")
+    say(f"{reply.purged} volumes purged")

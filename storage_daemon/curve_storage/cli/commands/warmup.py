@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from typing import Annotated
 
@@ -10,6 +9,7 @@ import typer
 
 from curve_storage.cli.connect import OutputOption
 from curve_storage.cli.output import Format, show, size
+from curve_storage.cli.terminal import say
 
 EXIT_NOT_CACHED = 5
 _PROGRESS_SECONDS = 2.0
@@ -32,7 +32,7 @@ def warmup(
         nonlocal next_report
         if time.monotonic() >= next_report:
             next_report = time.monotonic() + _PROGRESS_SECONDS
-            print(f"warming up: {_format_share(done, total)}", file=sys.stderr)
+            say(f"warming up: {_format_share(done, total)}", err=True)
 
     files = warming.check(path) if check else warming.warm_up(path, report_progress)
     cached = sum(file.cached for file in files)
@@ -46,7 +46,7 @@ def warmup(
     if cached < total:
         if check:
             raise typer.Exit(EXIT_NOT_CACHED)
-        print("warning: files that changed during the warm-up are not completely cached", file=sys.stderr)
+        say("warning: files that changed during the warm-up are not completely cached", err=True)
 
 
 def _format_share(part: int, total: int) -> str:

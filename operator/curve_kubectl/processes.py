@@ -1,0 +1,184 @@
+"""Start kubectl. No other module of the plugin starts a program on the user's computer.
+
+kubectl has the user's credentials, and its options can send them to any server or overwrite any file. Each function
+here therefore builds a whole command line, in which text from the cluster appears only as a validated name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import IO, NamedTuple
+
+from curve_kubectl.relay import relay
+from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, Unavailable
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+_ERRORS: dict[str, type[CurveError]] = {
+    "(Forbidden)": PermissionDenied,
+    "must be logged in": PermissionDenied,
+    "(NotFound)": NotFound,
+    "Unable to connect": Unavailable,
+    "was refused": Unavailable,
+}
+"""The exception for each phrase in kubectl's error output. Its exit status does not tell errors apart."""
+
+
+class Container(NamedTuple):
+    """A container of a pod, in which commands can run."""
+
+    pod: str
+    name: str
+    namespace: str
+
+
+def _name(text: str) -> str:
+    if not _NAME.fullmatch(text):
+        raise InvalidArgument(f"{text[:253]!r} is not the name of a Kubernetes object", todo="Check the name")
+    return text
+
+
+def _start(
+    options: Sequence[str], arguments: Sequence[str], *, stdin: int | None, stdout: int | None, stderr: int | None
+) -> subprocess.Popen[bytes]:
+    try:
+        return subprocess.Popen(["kubectl", *options, *arguments], stdin=stdin, stdout=stdout, stderr=stderr)
+    except FileNotFoundError:
+        raise CurveError("cannot find kubectl", todo="Install it in a directory on PATH") from None
+
+
+def _run(options: Sequence[str], arguments: Sequence[str], stdin: str = "", timeout: float = 60.0) -> str:
+    """Return the output of kubectl. Raises a CurveError if it fails or takes more than `timeout` seconds."""
+    where = f"kubectl {arguments[0]}"
+    with _start(options, arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            output, error_output = process.communicate(stdin.encode(), timeout)
+        except subprocess.TimeoutExpired:
+            raise DeadlineExceeded(f"kubectl has not finished within {timeout:g} seconds", where=where) from None
+        finally:
+            process.kill()
+    if process.returncode:
+        errors = error_output.decode(errors="replace")
+        kind = next((kind for phrase, kind in _ERRORS.items() if phrase in errors), CurveError)
+        # The cause is at the end, after kubectl's retries or a traceback.
+        lines = [line for line in errors.splitlines() if re.search(r"\w", line) and "exit code" not in line]
+        raise kind(lines[-1].strip("│ ") if lines else f"exit status {process.returncode}", where=where)
+    return output.decode(errors="replace")
+
+
+def read_default_namespace(options: Sequence[str]) -> str:
+    """Return the namespace of the kubeconfig's context, or "". `options` are the user's, such as --context."""
+    return _run(options, ["config", "view", "--minify", "--output=jsonpath={..namespace}"])
+
+
+def read_kubeconfig(options: Sequence[str]) -> str:
+    """Return the current context of the kubeconfig as JSON, with its credentials."""
+    return _run(options, ["config", "view", "--minify", "--flatten", "--output=json"])
+
+
+def create_token(options: Sequence[str], namespace: str, account: str, *, audience: str, hours: int) -> str:
+    """Return a new token of a ServiceAccount."""
+    flags = [f"--namespace={_name(namespace)}", f"--audience={audience}", f"--duration={hours}h"]
+    return _run(options, ["create", "token", *flags, _name(account)]).strip()
+
+
+def _exec_arguments(container: Container, command: Sequence[str], *flags: str) -> list[str]:
+    place = [f"--namespace={_name(container.namespace)}", f"--container={_name(container.name)}"]
+    return ["exec", *flags, *place, f"pod/{_name(container.pod)}", "--", *command]
+
+
+def execute(options: Sequence[str], container: Container, command: Sequence[str], stdin: str, timeout: float) -> str:
+    """Run a command in a container, and return its output."""
+    flags = ["--stdin"] if stdin else []
+    return _run(options, _exec_arguments(container, command, *flags), stdin, timeout)
+
+
+def execute_interactively(
+    options: Sequence[str], container: Container, command: Sequence[str], *, is_binary: bool
+) -> int:
+    """Run a command in a container with this program's standard streams, and return its exit status.
+
+    The output is escaped, because the container's node controls it. With `is_binary`, standard output is passed on
+    unchanged unless it is a terminal.
+    """
+    flags = ["--stdin"]
+    # A terminal would corrupt binary data, and would mix errors into the output.
+    has_terminal = all(map(os.isatty, (0, 1, 2)))
+    if has_terminal:
+        flags.append("--tty")
+        # kubectl cannot pass the size on, because its output is a pipe.
+        size = shutil.get_terminal_size()
+        command = ["env", f"COLUMNS={size.columns}", f"LINES={size.lines}", *command]
+    stdout = None if is_binary and not os.isatty(1) else subprocess.PIPE
+    arguments = _exec_arguments(container, command, *flags)
+    with (
+        _start(options, arguments, stdin=None, stdout=stdout, stderr=subprocess.PIPE) as process,
+        relay(process.stdout, sys.stdout, may_redraw=has_terminal),
+        relay(process.stderr, sys.stderr),
+    ):
+        try:
+            status = process.wait()
+        finally:
+            process.terminate()
+    # A shell reports death by a signal in the same way.
+    return status if status >= 0 else 128 - status
+
+
+@contextmanager
+def forward_port(
+    options: Sequence[str], namespace: str, service: str, *, local: int, remote: int
+) -> Iterator[IO[bytes]]:
+    """Forward a local port, or a free one for 0, to a Service. Yield the output of kubectl, which ends with it."""
+    ports = f"{local or ''}:{remote}"
+    arguments = ["port-forward", f"--namespace={_name(namespace)}", "--", f"service/{_name(service)}", ports]
+    with (
+        _start(options, arguments, stdin=None, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process,
+        relay(process.stderr, sys.stderr),
+    ):
+        assert process.stdout is not None
+        try:
+            yield process.stdout
+        finally:
+            process.terminate()
+
+
+class ProxyProcess:
+    """A running `kubectl proxy`. It ends at `stop`, and otherwise with this object or this program.
+
+    Attributes:
+        socket: The path of its Unix socket.
+    """
+
+    def __init__(self, options: Sequence[str]) -> None:
+        """Start the proxy, and wait until it listens. Raises a CurveError if the API server is unreachable."""
+        # The proxy starts even if the API server is unreachable, and would not tell why its requests fail.
+        _run(options, ["get", "--raw=/version"])
+        # On a TCP port, the proxy would lend the user's credentials to everyone on this computer.
+        directory = tempfile.mkdtemp()
+        self.socket = f"{directory}/api"
+        arguments = ["proxy", f"--unix-socket={self.socket}", "--append-server-path"]
+        self._process = _start(
+            options, arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        )
+        self.stop = weakref.finalize(self, _stop, self._process, directory)
+        assert self._process.stdout is not None
+        if not self._process.stdout.readline():
+            self.stop()
+            raise Unavailable("cannot start `kubectl proxy`", todo="Run it to see the cause")
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+
+def _stop(process: subprocess.Popen[bytes], directory: str) -> None:
+    with process:
+        process.kill()
+    shutil.rmtree(directory, ignore_errors=True)

@@ -1,0 +1,1 @@
+"""Tests that text from tenants, nodes and the bucket stays data."""
