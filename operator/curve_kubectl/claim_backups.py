@@ -229,6 +229,7 @@ def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, dri
     metadata = _build_metadata(stored, backup.name, namespace)
     spec = msgspec.to_builtins(stored.spec) | {
         "storageClassName": storage_class,
+        # Round up to whole MiB, and request at least one.
         "resources": {"requests": {"storage": format_quantity(max(-(-backup.size // MiB), 1) * MiB)}},
         "dataSource": {"apiGroup": names.SNAPSHOT_API.partition("/")[0], "kind": "VolumeSnapshot", "name": name},
     }

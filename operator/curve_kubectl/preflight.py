@@ -126,6 +126,7 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
     except CurveError as error:
         return error
     addresses = [each.ip for each in pod.status.pod_ips]
+    # Assume that the node read its clock midway through the call. The error is at most half of the call's duration.
     return NodeFacts(addresses, clock - (before + after) / 2, (after - before) / 2, **facts)
 
 

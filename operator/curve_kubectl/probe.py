@@ -104,6 +104,7 @@ def _aligned_buffer(size: int) -> mmap.mmap:
 
 
 def _measure(descriptor: int, size: int, seconds: float, writes: bool, block: int, depth: int) -> dict[str, float]:
+    """Time `depth` threads that read or write `block` bytes at a time: in order for 1 MiB, otherwise at random."""
     blocks = size // block
     sequence = itertools.count()
 

@@ -20,6 +20,7 @@ from curve_storage.errors import Unavailable
 _API_TIMEOUT_SECONDS = 30
 _SCRAPE_TIMEOUT_SECONDS = 10
 _MAX_REQUESTS = 32
+# The first byte of each WebSocket message of a port forward is its channel.
 _DATA_CHANNEL = 0
 _ERROR_CHANNEL = 1
 

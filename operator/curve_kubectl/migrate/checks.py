@@ -180,6 +180,7 @@ def _check_quotas(request: Request, observed: Observed, claim: PersistentVolumeC
 
 
 def _charges(storage_class: str, size: str) -> dict[str, int]:
+    """Return how much one PVC counts towards each key of a ResourceQuota."""
     charges = {"persistentvolumeclaims": 1, "requests.storage": parse_bytes(size)}
     of_class = {f"{storage_class}.storageclass.storage.k8s.io/{key}": value for key, value in charges.items()}
     return {"count/persistentvolumeclaims": 1, **charges, **of_class}

@@ -1,4 +1,8 @@
-"""Build the PVCs and the pod of a migration."""
+"""Build the PVCs and the pod of a migration.
+
+The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
+The module `plan` defines these terms.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,15 @@
 Each step is one request to the API server. An update or a deletion applies only to the observed version of its object,
 so a step that a concurrent command has overtaken fails. At worst it creates a temporary object again, which a later
 step deletes.
+
+The *source* is the PersistentVolume that the PVC has at the start. An annotation on it holds the *record* of the
+migration (`state.Migration`). The *target* is the new volume to which a pod copies the source. The *destination* is the
+volume that the PVC ends up with: the target once the copy is verified, an old volume for `--back-to`, or the source
+itself after a cancellation.
+
+A migration goes through four stages. `_start` writes the record and takes the source away from the PVC. `_copy` fills
+the target and records the destination. `_switch` creates the PVC again, bound to the destination. `_finish` restores
+the reclaim policy and removes the record.
 """
 
 from __future__ import annotations
@@ -100,6 +109,7 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
 
 
 def _is_usable(request: Request, migration: Migration, destination: PersistentVolume) -> bool:
+    """Return whether the destination keeps its data and is reserved for the PVC or for the copy's temporary PVC."""
     owners = ((request.namespace, request.name), (request.curve_namespace, migration.target_claim))
     return not is_being_reclaimed(destination) and any(is_reserved_for(destination, *each) for each in owners)
 
@@ -133,6 +143,7 @@ def explain_cancelling(request: Request, source: PersistentVolume) -> str:
 
 
 def _check_same_request(request: Request, source: PersistentVolume, migration: Migration) -> None:
+    """Refuse a command whose options differ from those of the unfinished migration."""
     back_to = source.name if migration.destination == source.name else migration.back_to
     options = f"--back-to {back_to}" if back_to else f"--to-class {migration.to_class}"
     is_same = request.back_to == back_to if back_to else request.to_class == migration.to_class
@@ -161,6 +172,7 @@ def _patch(volume: PersistentVolume, message: str, metadata: Manifest | None = N
 
 
 def _record(source: PersistentVolume, migration: Migration, message: str) -> Step:
+    """Return the step that writes the record of the migration to the source."""
     return _patch(source, message, {"annotations": {MIGRATION_KEY: migration.encode()}})
 
 
@@ -210,6 +222,7 @@ def _is_redundant_copy(observed: Observed, claim: PersistentVolumeClaim, volume:
 
 
 def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
+    """Return the step that records a new migration, or the result if the PVC already has the requested volume."""
     claim, source = checks.find_source(request, observed)
     # A destination is still reserved if its record was lost.
     for old in observed.labelled:
@@ -341,6 +354,7 @@ def _wait_for_deletion(pods: Sequence[str]) -> Step:
 def _decide(
     observed: Observed, source: PersistentVolume, migration: Migration, destination: str, policy: str, message: str
 ) -> Step:
+    """Return the step that records the destination and its reclaim policy, which ends the copy stage."""
     # The labels and owners of the PVC may have changed during a long copy.
     if _find_original(observed, migration):
         migration = replace(migration, claim=_summarize_claim(observed))
@@ -416,6 +430,7 @@ def _switch(
 
 
 def _finish(request: Request, source: PersistentVolume, migration: Migration, destination: PersistentVolume) -> Step:
+    """Return the next step after the PVC is bound: unmark the destination first, then remove the record."""
     unmarked = {"labels": {MIGRATION_KEY: None}, "annotations": {MIGRATION_KEY: None, MIGRATION_DIVERGED_KEY: None}}
     policy = {_POLICY: migration.destination_policy}
     message = f"the PVC is bound to pv/{destination.name}"
