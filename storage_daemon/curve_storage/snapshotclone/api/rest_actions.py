@@ -56,12 +56,15 @@ _CODES: Mapping[type[errors.CurveError], Code] = {
     errors.Corruption: Code.INVALID_SNAPSHOT,
     errors.Overloaded: Code.TOO_MANY_TASKS,
 }
+# The numbers by which the interface reports the `Status` of a snapshot.
 _SNAPSHOT_STATUS = {pb.STATE_DONE: 0, pb.STATE_RUNNING: 1, pb.STATE_DELETING: 2, pb.STATE_FAILED: 5}
+# The values of `TaskStatus`. _META_INSTALLED means that a lazy clone is usable, but has not been flattened.
 _DONE = 0
 _CLONING = 1
 _RECOVERING = 2
 _ERROR = 5
 _META_INSTALLED = 7
+# The values of `NextStep`, by the name of the task's current step.
 _NEXT_STEP = {"snapshot": 0, "create": 0, "clone": 0, "fill": 4, "flatten": 4, "publish": 6}
 _END_STEP = 8
 
@@ -163,6 +166,7 @@ class _Request:
         path = self._require("Destination")
         pool = self._parameters.get("Poolset", "")
         await self._check_directory_owner(path)
+        # The source is either the UUID of a backup or the path of a volume.
         if not self._require("Source").startswith("/"):
             target = TargetVolume(path=path, owner=user, pool=pool)
             backup = await self._get_backup("Source")
@@ -170,13 +174,14 @@ class _Request:
         volume = await self._get_volume("Source")
         source = mds_pb2.VolumeRef(id=volume.id)
         target = TargetVolume(path=path, owner=user, pool=pool or volume.pool)
+        # A lazy clone shares data with its source, which is possible only within one pool.
         if not lazy or target.pool != volume.pool:
             return {"UUID": (await manager.copy(source, 0, target, user=user)).id}
         return {"UUID": (await manager.clone(source, target, user=user)).id}
 
     async def _recover(self) -> Reply:
         self._check_task_limit()
-        self._is_lazy()
+        self._is_lazy()  # The parameter must be valid, although it has no effect on a recovery.
         volume = await self._get_volume("Destination")
         backup = await self._get_backup("Source", "Destination")
         if {VOLUME_LABEL, "csi.driver"} & set(volume.labels):
@@ -248,6 +253,7 @@ class _Request:
         return {}
 
     async def _needs_source(self, task: Task) -> bool:
+        """Return whether a task, or the lazy clone that it has created, still depends on its source."""
         if _status_of(task) == _META_INSTALLED and not task.instant:
             with suppress(errors.NotFound):
                 volume = await self._manager.context.get_volume(mds_pb2.VolumeRef(id=task.volume_id))
@@ -307,6 +313,7 @@ class _Request:
         return volume
 
     async def _get_backup(self, parameter: str, path_parameter: str = "") -> pb.Backup:
+        """Return the user's backup that `parameter` names. It must be of the volume in `path_parameter`, if any."""
         backup = await self._manager.catalog.find(self._require(parameter))
         self._check_owner(backup.owner)
         if backup.filesystem:
@@ -328,6 +335,7 @@ def _source_of(task: Task) -> str:
 
 
 def _status_of(task: Task) -> int:
+    """Return the `TaskStatus` that the interface reports for a task."""
     if task.instant and task.volume_id and not (task.flatten or task.error):
         return _META_INSTALLED
     if not task.ended:

@@ -22,6 +22,7 @@ PAGE_BYTES = MiB
 
 
 def _check_caller(context: Any, subject: str, *also_allowed: caller_identity.Caller) -> None:
+    """Raise PermissionDenied unless the client's certificate is an administrator's or one of `also_allowed`."""
     names = context.auth_context().get("x509_subject_alternative_name", ())
     caller = caller_identity.identify([name.decode(errors="replace") for name in names], require_role=True)
     if caller not in (caller_identity.ADMINISTRATOR, *also_allowed):

@@ -295,6 +295,7 @@ class Collector:
                 self._unwritten[state.current, series] = now
 
     async def _read_marks(self, series: str, pass_id: str, objects: Mapping[str, int]) -> Marks | None:
+        """Return what the pass `pass_id` has found in a series, or None if it left no readable marks."""
         if MARKS + pass_id in objects:
             with suppress(NotFound, *UNREADABLE):
                 data = await self._repository.read_sealed(series, MARKS + pass_id, _MAX_MARKS_BYTES)

@@ -1,4 +1,8 @@
-"""Read and write the objects of replications in the backup store. Each site writes only its own."""
+"""Read and write the objects of replications in the backup store. Each site writes only its own.
+
+For each replication, a site has one state object, `state-NAME/CLUSTER`, and a directory with the changed blocks that it
+is sending, `data-NAME-CLUSTER/`. The *peer* is the other site.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class SharedStore:
         self._context = context
         self._store = store
         self._is_prepared = False
+        # The previous instance may have abandoned a write just now. See `wait_for_late_writes`.
         self._abandoned_at = context.clock.monotonic()
         self._accepted: Sealer | None = None
         self._slots = TransferSlots(2 * context.config.parallel_chunks)
@@ -66,9 +71,12 @@ class SharedStore:
     async def read(self, path: str, kind: type[T], timeout: float) -> tuple[T, int]:
         """Return an object and its stored size. Raise NotFound, Unavailable or one of UNREADABLE."""
         store = await self.open()
-        # The S3 client makes a request for a large range wait behind other downloads.
-        for length in (_USUAL_STATE_BYTES, format.MAX_OBJECT_BYTES) if kind is State else (format.MAX_OBJECT_BYTES,):
-            if len(stored := bytes(await within(timeout, store.get(path, 0, length), store.where))) < length:
+        # The S3 client makes a request for a large range wait behind other downloads. A state is therefore requested
+        # with a small length first, and again only if it fills that length.
+        lengths = (_USUAL_STATE_BYTES, format.MAX_OBJECT_BYTES) if kind is State else (format.MAX_OBJECT_BYTES,)
+        for length in lengths:
+            stored = bytes(await within(timeout, store.get(path, 0, length), store.where))
+            if len(stored) < length:
                 break
         try:
             value = await asyncio.to_thread(format.unseal, stored, path, self._context.repository.sealer, kind)
@@ -116,6 +124,7 @@ class Bucket:
         self._name = name
         self._own = cluster_id
         self._states = f"state-{name}"
+        # The cached sizes of this site's uploaded objects, by name, or None if the store must be listed.
         self._stored: dict[str, int] | None = None
 
     def _data(self, cluster_id: str) -> str:
@@ -131,6 +140,7 @@ class Bucket:
             with suppress(NotFound):
                 if (state := await self._read_state(self.peer)).peer in ("", self._own):
                     return state
+        # The other site is not known yet, has removed its state, or replicates with a third one. Search for it.
         store = await self.store.open()
         listed = await list_directory(store, self._states, _STATE_TIMEOUT_SECONDS)
         others = [each for each in sorted(listed) if each != self._own and _CLUSTER_ID.fullmatch(each)]
@@ -190,6 +200,7 @@ class Bucket:
         await self.store.delete(
             f"{directory}/{name}" for name in stored if name not in kept and _CHANGES.fullmatch(name)
         )
+        # The cache becomes valid again only now, so that a failed deletion causes a new listing.
         self._stored = kept
         return kept
 

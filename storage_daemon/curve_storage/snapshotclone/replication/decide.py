@@ -8,6 +8,11 @@ The other site's state may be of any age, and an action may be interrupted anywh
 3. A standby gives up its head only if the other site names that very point as one that it has had, or after a forced
    demotion has preserved it. A site whose disks have returned to an earlier time therefore overwrites nothing. The same
    holds for an *incomplete point*, which is newer than the head but lacks the snapshots of some or all volumes.
+
+A *point* is a recovery point: a snapshot of all volumes of the replication at one instant. The primary takes points and
+uploads the changes between two of them as an *offer*. The standby applies the offer, and acknowledges it by listing the
+point in its state. The sites communicate only through these states in the backup store. The *peer* is the other site.
+To *preserve* a point is to keep its content in snapshots that only a user deletes.
 """
 
 from __future__ import annotations
@@ -145,13 +150,16 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if site.is_deleting:
         return Remove()
     own = site.state
-    if change := (_change_primary if own.role == "primary" else _change_standby)(site, peer):
+    decide_role_change = _change_primary if own.role == "primary" else _change_standby
+    if change := decide_role_change(site, peer):
         return change
     if unneeded := _find_unneeded(site, peer):
         return DeletePoints(unneeded)
     send = find_outgoing(own, peer)
     is_sent = bool(send and own.offer and send == Send(own.offer.point, own.offer.base))
-    if (state := own if is_sent else replace(own, offer=None)) != site.published:
+    # An offer is announced only while it is exactly what the other site needs. Otherwise it is withdrawn.
+    state = own if is_sent else replace(own, offer=None)
+    if state != site.published:
         return Publish(state)
     if offer := _find_acceptable(site, peer):
         return Receive(offer)
@@ -208,20 +216,24 @@ def find_unique(site: Site, peer: State | None) -> PointId | None:
 
 
 def _change_primary(site: Site, peer: State | None) -> Action | None:
+    """Return a primary's next step towards its desired role, or None."""
     if site.desired_role == "standby" and (site.is_forced or not site.is_in_use):
         return Demote(_next_number(site, peer))
+    # After a promotion, or a demotion that was called off, the volumes are still attached to the replication.
     if site.is_held:
         return Release()
     return EndForce() if site.is_forced else None
 
 
 def _change_standby(site: Site, peer: State | None) -> Action | None:
+    """Return a standby's next step towards its desired role, or None."""
     head = site.state.head
     if site.is_demotion_interrupted or _needs_higher_number(site, peer):
         return Demote(_next_number(site, peer))
     if site.desired_role == "standby":
         if not site.is_forced:
             return None
+        # A forced demotion ends once all writes that only this site has are preserved (rule 3).
         return Preserve(unique) if (unique := find_unique(site, peer)) else EndForce()
     if site.is_forced:
         offer = _find_acceptable(site, peer) if site.may_finish else None
@@ -229,6 +241,7 @@ def _change_standby(site: Site, peer: State | None) -> Action | None:
         if offer and not (head and any(each.is_full for each in offer.volumes)):
             return Receive(offer)
         return _promote(site, peer, head) if head else EndForce()
+    # A promotion without force must lose nothing, so it waits for the other site's final point.
     return _promote(site, peer, head) if head and peer and _is_final(head, peer) else None
 
 
@@ -239,6 +252,7 @@ def _is_final(point: PointId, peer: State) -> bool:
 
 
 def _promote(site: Site, peer: State | None, head: PointId) -> Action:
+    """Return the promotion from `head`, after preserving what is left of a newer point."""
     # The other site may never return, so it does not matter whether it has the incomplete point.
     own = site.state
     if site.has_lost_volume and own.incomplete and own.incomplete not in own.preserved:
@@ -255,6 +269,7 @@ def _needs_higher_number(site: Site, peer: State | None) -> bool:
 
 
 def _find_acceptable(site: Site, peer: State | None) -> Offer | None:
+    """Return the incoming offer if this standby has its base, awaits no repair of it, and loses no writes by it."""
     own = site.state
     offer = find_incoming(site.state, peer)
     if offer is None or offer.base not in (None, *own.points) or _find_open_damage(own, offer):
@@ -263,6 +278,7 @@ def _find_acceptable(site: Site, peer: State | None) -> Offer | None:
 
 
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
+    """Return the points to delete, which are normally those before the newest common one (rule 1)."""
     own = site.state
     common = find_common(site.state, peer)
     points = sorted(own.points)
@@ -279,15 +295,18 @@ def _keeps_points(primary: Site) -> bool:
 
 
 def _find_open_damage(standby: State, offer: Offer) -> Damage | None:
+    """Return the standby's report of a damaged object in this offer, unless the sender has answered it."""
     damage = standby.damage
     return damage if damage and damage.offer == offer.id and damage.id != offer.repaired else None
 
 
 def _is_newer(point: PointId, state: State) -> bool:
+    """Return whether a point has a higher number than all complete points of the site with this state."""
     return all(point.number > each.number for each in state.points)
 
 
 def _next_number(site: Site, peer: State | None) -> int:
+    """Return a number for a new point that is higher than those of the points of both sites."""
     # After this site is restored to an earlier state, the highest number may survive only in `peer.incomplete`.
     known = (*site.state.points, *((*peer.points, peer.incomplete) if peer else ()))
     return max([site.state.last_number, *(each.number for each in known if each)]) + 1

@@ -54,7 +54,9 @@ class ReplicationManager:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._requests = TaskSet(ignore_exception)
         self._loading = asyncio.Lock()
+        # Held while volumes join a replication, so that two replications cannot take the same one.
         self._joining = asyncio.Lock()
+        # The time of the last restore of the metadata when the records were loaded, or None before they are.
         self._restored_ms: int | None = None
         self._cluster_id = ""
         self._is_closed = False
@@ -157,6 +159,8 @@ class ReplicationManager:
             )
         listed = await self._find_members(request) if local.record.settings.role == "primary" else []
         self._check_free(local.name, listed)
+        # A request that changes nothing must not interrupt a transfer. Otherwise, the check and the change are repeated
+        # under the lock, because the records may have changed during the wait.
         if records.with_request(local.record, request, listed) != local.record:
             async with self._interrupt(runner), self._joining:
                 self._check_free(local.name, listed)
@@ -165,13 +169,17 @@ class ReplicationManager:
                 runner.error = None
 
     async def _find_members(self, request: pb.ApplyRequest) -> list[Member]:
+        """Look up and validate the volumes that a request lists, and return a new member for each."""
         members: dict[int, Member] = {}
         for each in request.volumes:
             volume = await self._context.get_volume(each.volume)
             if volume.directory or volume.deleted_ms or volume.id in members:
-                cause = (
-                    "is a directory" if volume.directory else "is deleted" if volume.deleted_ms else "is listed twice"
-                )
+                if volume.directory:
+                    cause = "is a directory"
+                elif volume.deleted_ms:
+                    cause = "is deleted"
+                else:
+                    cause = "is listed twice"
                 raise InvalidArgument(
                     f"cannot replicate {volume.original_path or volume.path}: it {cause}",
                     where=request.name,
@@ -187,6 +195,7 @@ class ReplicationManager:
         return list(members.values())
 
     def _check_free(self, name: str, listed: list[Member]) -> None:
+        """Raise FailedPrecondition if one of these volumes belongs to a replication other than `name`."""
         keys = {each.volume_id: each.key for each in listed}
         for other, runner in self._runners.items():
             for member in runner.local.record.members:
@@ -243,7 +252,9 @@ class ReplicationManager:
             states = await context.table.read_states(records.PREFIX, Record)
             stored = {each.settings.name: each for each in states.values() if each}
             recovery = await context.table.read_state(_RECOVERY, _Recovery) or _Recovery()
-            if recovery.restored_ms != restored_ms or len(stored) < len(states):
+            has_damaged_record = len(stored) < len(states)
+            if recovery.restored_ms != restored_ms or has_damaged_record:
+                # The records cannot be trusted, so they are rebuilt from the copies in the labels of the volumes.
                 stored = records.recover(stored, await self._list_labelled())
                 for name in sorted({*stored, *(key.removeprefix(records.PREFIX) for key in states)}):
                     await context.table.write_state(records.PREFIX + name, stored.get(name))
@@ -291,6 +302,7 @@ class ReplicationManager:
                 )
                 if not was_short:
                     log.error("a replication deletes its recovery points to free space", replication=runner.local.name)
+                    # Restarting the runner interrupts its transfer, so that it deletes the points at once.
                     async with self._lock(runner.local.name):
                         if self._runners.get(runner.local.name) is runner:
                             await self._stop(runner.local.name)

@@ -137,12 +137,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return self.with_settings(preserved=(*self.settings.preserved[-1:], point))
 
     def with_settings(self, **changes: object) -> Record:
+        """Return the record with changed settings, whose version is raised if they differ."""
         settings = replace(self.settings, **changes)
         if settings == self.settings:
             return self
         return replace(self, settings=replace(settings, version=settings.version + 1))
 
     def with_role(self, role: Role) -> Record:
+        """Return the record after a promotion or demotion, which also invalidates the force token."""
         members = tuple(replace(each, is_listed=False) for each in self.members)
         return replace(self, members=members).with_settings(role=role, turn=self.settings.turn + 1)
 
@@ -167,25 +169,29 @@ def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> 
             settings, member = msgspec.json.decode(volume.labels[VOLUME_LABEL], type=tuple[Settings, Member])
             if member.volume_id == volume.id:
                 labels[settings.name].append((settings, member))
+    # A replication without volumes has no labels, so its stored record is all that there is.
     records = {name: replace(each, new_path="") for name, each in stored.items() if not each.active}
     for name, found in labels.items():
         newest = max((settings for settings, _ in found), key=lambda each: (each.created_ms, each.version))
         # The stored record may belong to an earlier replication of the same name.
         old = stored[name] if name in stored and stored[name].settings.id == newest.id else Record(settings=newest)
-        texts = {each.volume_id: each.description for each in old.members}
+        descriptions = {each.volume_id: each.description for each in old.members}
         members = [
-            replace(each, description=texts.get(each.volume_id, "")) for other, each in found if other.id == newest.id
+            replace(member, description=descriptions.get(member.volume_id, ""))
+            for settings, member in found
+            if settings.id == newest.id
         ]
-        left = tuple(each for each in old.members if each.has_left)
+        former_members = tuple(each for each in old.members if each.has_left)
         # The volumes may be older than the record, so only the points that they still have count.
         old = replace(old, last_point=None, sent_points=())
-        records[name] = replace(old, settings=newest, members=left, new_path="").with_members(*members)
+        records[name] = replace(old, settings=newest, members=former_members, new_path="").with_members(*members)
     return records
 
 
 def check_request(request: pb.ApplyRequest) -> None:
     """Raise InvalidArgument if a request is malformed."""
     keys = [each.key for each in request.volumes]
+    # Whether the request meets each requirement, by the text that describes it.
     requirements = {
         "its name must have 1 to 63 lowercase letters, digits, hyphens and dots": bool(_NAME.fullmatch(request.name)),
         "its role must be primary or standby": request.role in (pb.ROLE_UNSPECIFIED, *ROLES),
@@ -229,23 +235,27 @@ def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Memb
     settings = record.settings
     standby = request.standby
     role = ROLES.get(request.role, settings.desired_role)
+    # The token contains `turn`, which rises when force is granted, so a repeated request cannot force twice.
     grants_force = request.force == settings.force_token
     record = record.with_settings(
         desired_role=role,
         is_forced=grants_force or (settings.is_forced and role == settings.desired_role),
-        turn=settings.turn + grants_force,
+        turn=settings.turn + 1 if grants_force else settings.turn,
         interval_seconds=request.interval_seconds or settings.interval_seconds,
         pool=standby.pool or settings.pool,
         directory=standby.directory or settings.directory,
         owner=standby.owner or settings.owner,
         labels=dict(standby.labels) or settings.labels,
     )
+    # A standby learns its volumes and their descriptions from the primary.
     if settings.role == "standby":
         return record
     record = replace(record, description=request.description or record.description)
     if listed:
         present = {(each.key, each.volume_id): each for each in record.active.values()}
         keys = {each.key for each in listed}
+        # A member leaves if an earlier request has listed it, or if its key is listed now. The loop below takes that
+        # back for those that are listed again with the same key and volume.
         changed = [replace(each, has_left=True) for each in present.values() if each.is_listed or each.key in keys]
         for new in listed:
             old = present.get((new.key, new.volume_id), new)

@@ -1,6 +1,8 @@
 """Run one replication at this site: observe both sites, ask `decide` for an action, perform it, and repeat.
 
 Only the monotonic clock decides when something happens. Wall times are merely reported.
+
+`decide` defines the terms point, offer and head. The *peer* is the other site.
 """
 
 from __future__ import annotations
@@ -67,15 +69,25 @@ class Runner:
         self.is_removed = False
         self._clock = local.context.clock
         self._transfer_state = TransferState(is_urgent=False)
+        # What this site has uploaded, the damage that it reports in the peer's offer, and its state in the store.
         self._offer: Offer | None = None
         self._damage: Damage | None = None
         self._published: State | None = None
+        # Why the peer's state could not be read. It is raised late, so that actions that need no store still run.
         self._read_error: CurveError | None = None
         self._may_finish = True
         self._shortage = ""
         self._delivery_seconds = 0.0
-        self._taken_at = self._observed_at = self._published_at = self._short_at = -math.inf
-        self._acted_at = self._worked_at = self._last_point_at = self._clock.monotonic()
+        # The monotonic times of the latest events. -inf means that the event counts as long ago.
+        now = self._clock.monotonic()
+        self._taken_at = -math.inf  # This site began to take a point.
+        self._observed_at = -math.inf  # The volumes were read from the MDS.
+        self._published_at = -math.inf  # The state was written to the store.
+        self._short_at = -math.inf  # A shortage of space was reported.
+        self._acted_at = now  # An action other than publishing was performed.
+        self._worked_at = now  # The replication was free of errors.
+        self._last_point_at = now  # A point reached the standby.
+        # Since when the peer's state has been older than one that was read before, or inf if it is not.
         self._outdated_at = math.inf
 
     # ---- What the site knows
@@ -123,15 +135,18 @@ class Runner:
 
         It then takes no new ones for SPACE_PAUSE_SECONDS.
         """
-        self._shortage, self._short_at = message, self._clock.monotonic()
+        self._shortage = message
+        self._short_at = self._clock.monotonic()
 
     def describe_site(self) -> decide.Site:
+        """Collect everything that `decide` needs to know about this site. This performs no I/O."""
         local = self.local
         record = self.local.record
         settings = self.local.record.settings
         tasks = local.context.table.tasks.values()
         being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
         volumes = [local.volumes[each.volume_id] for each in record.active.values() if each.volume_id in local.volumes]
+        # Once the published state has expired, it counts as missing, so that `decide` publishes it again.
         lifetime = _REPEAT_SECONDS if self._offer or (self.peer and self.peer.offer) else _REPUBLISH_SECONDS
         published = self._published if self._since(self._published_at) < lifetime else None
         # The text of an error may differ in each attempt, which is no reason to write the state.
@@ -228,6 +243,7 @@ class Runner:
                 self.transfer = None
             if not isinstance(action, decide.Publish):
                 self._acted_at = self._clock.monotonic()
+            # Any other action may have changed the volumes, so they must be read before the next decision.
             if not isinstance(action, decide.Publish | decide.Send):
                 self._observed_at = -math.inf
         self._check_store()
@@ -243,10 +259,12 @@ class Runner:
         return state
 
     def _check_store(self) -> None:
+        """Raise the error with which reading the other site's state has failed, if it has."""
         if self._read_error and not self.is_removed:
             raise self._read_error
 
     def _choose_pause(self) -> float:
+        """Return the seconds until the next poll of the store, after a round without errors."""
         site = self.describe_site()
         own = site.state
         is_changing = site.state.role != site.desired_role
@@ -259,15 +277,23 @@ class Runner:
         return min(_PRIMARY_POLL_SECONDS, until_due if until_due > 0 else own.interval_seconds)
 
     async def _observe(self) -> None:
+        """Read the volumes again if that is due, and update the last point."""
         local = self.local
         settings = self.local.record.settings
-        if self._since(self._observed_at) >= (_OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5):
+        max_age_seconds = _OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5
+        if self._since(self._observed_at) >= max_age_seconds:
             await local.observe()
             if settings.role == "primary":
                 # A point that has lost a snapshot is useless here, and would take space until the next one.
                 await local.delete_stray_snapshots()
             await local.synchronize()
             self._observed_at = self._clock.monotonic()
+        await self._update_last_point(settings)
+        self.is_observed = True
+
+    async def _update_last_point(self, settings: records.Settings) -> None:
+        """Store the newest point that this site has received or the other site has acknowledged, if it has changed."""
+        local = self.local
         received = [each for each in local.points if each.author != settings.id]
         acknowledged = [each for each in local.points if self.peer and each in self.peer.points]
         newest = max([*received, *acknowledged], default=None)
@@ -280,12 +306,13 @@ class Runner:
                 if offer and offer.point == newest:
                     last = replace(last, changed_bytes=offer.changed_bytes, uploaded_bytes=offer.uploaded_bytes)
             await local.save(replace(local.record, last_point=last))
-            self._last_point_at, self._delivery_seconds = self._clock.monotonic(), self._since(self._taken_at)
+            self._last_point_at = self._clock.monotonic()
+            self._delivery_seconds = self._since(self._taken_at)
             self._note_progress()
-        self.is_observed = True
 
     def _note_progress(self) -> None:
-        self.error, self._worked_at = None, self._clock.monotonic()
+        self.error = None
+        self._worked_at = self._clock.monotonic()
 
     # ---- Actions
 
@@ -319,26 +346,7 @@ class Runner:
             case decide.EndForce():
                 await local.save(local.record.with_settings(is_forced=False))
             case decide.Promote(point, term):
-                if not local.record.settings.is_forced:
-                    # The other site may have called the move off since its state was last read.
-                    known = self.peer
-                    self.peer = await self._read_peer()
-                    if self.peer != known:
-                        return
-                await local.return_to(local.points[point])
-                # The MDS may have completed an interrupted snapshot meanwhile. The other site would take that point for
-                # received, so it is the one to continue from. No further one can complete now.
-                await local.observe()
-                if max(local.points, default=None) != point:
-                    return
-                await local.retire_others(local.points[point].snapshots)
-                record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms))
-                # The other site may fall back to this point, if it loses a later one.
-                record = record.with_sent_point(point)
-                await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
-                self._taken_at = -math.inf
-                self._damage = None
-                log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
+                await self._promote(point, term)
             case decide.Release():
                 await local.release(local.record.members)
             case decide.Remove():
@@ -356,7 +364,32 @@ class Runner:
         await self.local.save(replace(self.local.record, last_number=number))
         return PointId(number, self.local.record.settings.id, secrets.token_hex(4))
 
+    async def _promote(self, point: PointId, term: int) -> None:
+        """Revert the volumes to `point` and become the primary, unless the grounds for that decision have changed."""
+        local = self.local
+        if not local.record.settings.is_forced:
+            # The other site may have called the move off since its state was last read.
+            known = self.peer
+            self.peer = await self._read_peer()
+            if self.peer != known:
+                return
+        await local.return_to(local.points[point])
+        # The MDS may have completed an interrupted snapshot meanwhile. The other site would take that point for
+        # received, so it is the one to continue from. No further one can complete now.
+        await local.observe()
+        if max(local.points, default=None) != point:
+            return
+        await local.retire_others(local.points[point].snapshots)
+        record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms))
+        # The other site may fall back to this point, if it loses a later one.
+        record = record.with_sent_point(point)
+        await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
+        self._taken_at = -math.inf
+        self._damage = None
+        log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
+
     async def _demote(self, number: int) -> None:
+        """Take the volumes from their nodes, take a final point with this number, and become a standby."""
         local = self.local
         if members := local.record.active.values():
             point = await self._reserve(number)
@@ -369,6 +402,7 @@ class Runner:
         log.info("demoted a replication", replication=local.name)
 
     async def _publish(self, state: State) -> None:
+        """Delete the uploads that are no longer on offer, and write this site's state to the store."""
         # If both states are damaged or outdated, neither site may wait for the other.
         if not isinstance(self._read_error, UNREADABLE):
             self._check_store()
@@ -393,6 +427,8 @@ class Runner:
         self._published, self._published_at = state, self._clock.monotonic()
 
     async def _receive(self, offer: Offer) -> None:
+        """Apply the other site's offer. During a forced promotion, give up after _FINISH_SECONDS."""
+
         def note_progress() -> None:
             self._note_progress()
             if is_forced and not self.local.points and not limit.expired():

@@ -11,6 +11,7 @@ from curve_storage.units import format_size
 
 _ROLES = {"primary": pb.ROLE_PRIMARY, "standby": pb.ROLE_STANDBY}
 _Phase = tuple[pb.Phase.ValueType, str]
+"""A phase, and the message that explains it to the user."""
 
 
 def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replication:
@@ -23,7 +24,9 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     last = record.last_point
     settings = record.settings
     phase, message = _find_phase(runner, site)
+    # A site is reported as primary only once nodes can attach its volumes.
     is_releasing = site.is_held and site.desired_role == "primary"
+    interval_source = peer if peer and (own.role, peer.role) == ("standby", "primary") else own
     status = pb.Replication(
         name=local.name,
         standby=pb.StandbySpec(
@@ -34,7 +37,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         phase=phase,
         message=printable(message or str(runner.error or "")),
         force_token=record.settings.force_token,
-        interval_seconds=(peer if peer and (own.role, peer.role) == ("standby", "primary") else own).interval_seconds,
+        interval_seconds=interval_source.interval_seconds,
         age_seconds=runner.age_seconds,
         description=record.description if with_descriptions else "",
         peer_cluster_id=runner.bucket.peer,
@@ -47,12 +50,13 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         point.changed_bytes = last.changed_bytes
         point.uploaded_bytes = last.uploaded_bytes
     snapshots = local.points[last.id].snapshots if last and last.id in local.points else {}
-    numbers = {each.volume_id: each.sn for each in snapshots.values()}
-    complete = local.points[own.head].snapshots if own.head else {}
+    sn_by_volume = {each.volume_id: each.sn for each in snapshots.values()}
+    in_newest_point = local.points[own.head].snapshots if own.head else {}
     for member in sorted(record.members, key=lambda each: each.key):
-        is_listed = not member.has_left and (own.role == "primary" or member.uid in complete)
+        is_listed = not member.has_left and (own.role == "primary" or member.uid in in_newest_point)
         if (volume := local.volumes.get(member.volume_id)) is not None and (is_listed or member.is_retained):
-            (status.volumes if is_listed else status.retained).add(
+            entries = status.volumes if is_listed else status.retained
+            entries.add(
                 key=member.key,
                 description=member.description if with_descriptions else "",
                 volume_id=volume.id,
@@ -61,7 +65,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
                 pool=volume.pool,
                 encrypted=volume.encrypted,
                 properties=volume.properties,
-                sn=numbers.get(volume.id, 0),
+                sn=sn_by_volume.get(volume.id, 0),
             )
         for each in local.diverged:
             if each.volume_id == member.volume_id:
@@ -77,6 +81,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
 
 
 def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
+    """Return the phase to report. The conditions are checked in the order of their importance to the user."""
     own = site.state
     peer = runner.peer
     if site.is_deleting:
@@ -119,17 +124,18 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
 
 
 def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
+    """Return the phase if both sites may have writes of their own, which only a forced demotion resolves."""
     own = site.state
     peer = runner.peer
     if peer is None or site.is_forced:
         return None
-    has_lost = peer.role == "primary" and peer.term >= own.term
-    if has_lost and own.role == site.desired_role == "primary":
+    is_superseded = peer.role == "primary" and peer.term >= own.term
+    if is_superseded and own.role == site.desired_role == "primary":
         return pb.PHASE_SUPERSEDED, (
             "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
             "you give up, and demote it with --force"
         )
-    if own.role == "standby" and (has_lost or decide.find_incoming(own, peer)) and decide.find_unique(site, peer):
+    if own.role == "standby" and (is_superseded or decide.find_incoming(own, peer)) and decide.find_unique(site, peer):
         return pb.PHASE_FAILING, (
             "the volumes may have writes that the other site lacks. To keep those in snapshots and follow the other "
             "site, demote this one with --force"
@@ -138,6 +144,7 @@ def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
 
 
 def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
+    """Return the phase of a promotion or demotion that is in progress, or None."""
     own = site.state
     local = runner.local
     if site.desired_role == "primary":

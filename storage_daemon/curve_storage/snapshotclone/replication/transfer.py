@@ -1,4 +1,9 @@
-"""Send a point to the backup store, and receive one from it. Both continue where an earlier attempt has stopped."""
+"""Send a point to the backup store, and receive one from it. Both continue where an earlier attempt has stopped.
+
+A point (see `decide`) travels as a chain of `Changes` objects for each volume. Each object is named after the offset at
+which it starts, and says where the next one does. If the receiver finds one damaged, it reports that in its state, and
+the sender uploads it again.
+"""
 
 from __future__ import annotations
 
@@ -80,11 +85,12 @@ class Transfer:
         async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
             if snapshot.encrypted:
                 check_keyring(local.context, snapshot.volume_path)
-            key = point.label.volumes[snapshot.volume_id][1]
+            _, key = point.label.volumes[snapshot.volume_id]
             member = local.record.active.get(uid)
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
+            # A repair starts at the damaged object. `start` is None if this volume needs none.
             start = damage.offset if damage and damage.uid == uid and damage.offset < snapshot.size else None
             if start is not None:
                 stored.pop(format.changes_name(offer_id, uid, start), None)
@@ -134,6 +140,7 @@ class Transfer:
             aclosing(reader.chunks(base_sn, start)) as changes,
         ):
             async for batch in blocks.divide(reader, changes, start):
+                # A first batch that is empty covers the whole volume.
                 if not (batch.start or batch.written or batch.discarded):
                     return False
                 window.append(batch)
@@ -155,6 +162,7 @@ class Transfer:
                 todo="Check who can write to the store",
             )
         self.full_keys = [each.key for each in offer.volumes if each.is_full]
+        # The volumes of this site's newest point stay until the new one is complete, because a failover needs them.
         await local.retire_others([*uids, *(local.points[max(local.points)].snapshots if local.points else ())])
         members = [await local.provide(each) for each in offer.volumes]
         await gather_or_cancel(
@@ -168,6 +176,7 @@ class Transfer:
         await local.retire_others(uids)
 
     async def _receive_volume(self, offer: Offer, offered: OfferedVolume, member: Member, base: Point | None) -> None:
+        """Bring one standby volume to the offered point. `base` is the point that the changes apply to, if any."""
         local = self._local
         if local.content(member) == AtPoint(offer.point):
             return
@@ -180,6 +189,7 @@ class Transfer:
                     await local.revert(member, base)
             offset = 0
         while offered.has_changes and offset < offered.size:
+            # Each opening records the offset in the volume's holder, from where the next attempt continues.
             async with local.open_for_writing(member, make_receiving(offer.id, offset)) as volume:
                 for count in range(OBJECTS_PER_MARK):
                     async with self._bucket.store.hold_slot(self._state):
@@ -190,9 +200,11 @@ class Transfer:
                             if count:
                                 await local.mark(member, make_receiving(offer.id, offset))
                             raise
-                        self._bucket.store.charge(size := sum(len(each.data) for each in changes.extents))
+                        size = sum(len(each.data) for each in changes.extents)
+                        self._bucket.store.charge(size)
                         await blocks.write(volume, changes.extents)
                         if is_replacing:
+                            # Discard the old data wherever the full copy has none, even beyond the offered size.
                             end = volume.size if changes.end == offered.size else changes.end
                             await blocks.write(volume, blocks.find_gaps(changes.extents, offset, end))
                         offset = changes.end
@@ -205,6 +217,7 @@ class Transfer:
         await local.mark(member, AtPoint(offer.point))
 
     async def _download(self, offer: Offer, offered: OfferedVolume, offset: int) -> Changes:
+        """Read and validate the changes that start at `offset`. If they are missing or unreadable, set `damage`."""
         try:
             changes = await self._bucket.read_changes(format.changes_name(offer.id, offered.uid, offset))
             changes.check(offset, offered.size)

@@ -5,6 +5,10 @@ A point is a group of snapshots with a label. What a standby volume contains is 
 
 The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The recorded
 content therefore stays true whatever a deposed instance does, and it survives a loss of etcd.
+
+A *member* is a volume's entry in the replication's record. A volume is *held* while it is attached to the replication
+instead of a node, as all volumes of a standby are. *Diverged* snapshots keep the writes that a forced demotion has
+given up.
 """
 
 from __future__ import annotations
@@ -146,6 +150,7 @@ class LocalVolumes:
         self._snapshots = [each for group in groups.values() for each in group]
 
     async def _read_point(self, group: Sequence[Snapshot]) -> Point:
+        """Return the point that a group of snapshots belongs to, with those of its snapshots that still exist."""
         label = msgspec.json.decode(group[0].labels[POINT_LABEL], type=PointLabel)
         if len(group) < len(label.volumes):
             # A record that was recovered from labels lacks the volumes that have left.
@@ -154,6 +159,7 @@ class LocalVolumes:
         return Point(label, {label.volumes[each.volume_id][0]: each for each in own})
 
     def _find_incomplete(self, points: Sequence[Point]) -> Point | None:
+        """Return the standby's newest point if snapshots of it are missing. `self.points` must be up to date."""
         found = {each.label.id: each for each in points}
         contents = set(map(self.content, self.record.active.values()))
         if len(contents) == 1 and isinstance(content := contents.pop(), AtPoint):
@@ -215,6 +221,7 @@ class LocalVolumes:
         return await self._take_over(self.volumes[member.volume_id], content)
 
     async def _take_over(self, volume: Volume, content: StandbyContent) -> int:
+        """Attach a volume to this replication, provided that its holder is unchanged, and return the new epoch."""
         request = mds_pb2.AttachVolumeRequest(
             volume=VolumeRef(id=volume.id), holder=self._holder_with(content), from_holder=volume.holder
         )
@@ -244,7 +251,9 @@ class LocalVolumes:
 
     async def _release(self, volume: Volume) -> None:
         await self.context.table.confirm_leadership()
-        for holder in [holder_messages.for_node(each.node) for each in volume.shared] or [volume.holder]:
+        # A shared volume is attached to several nodes, each of which is released separately.
+        holders = [holder_messages.for_node(each.node) for each in volume.shared] or [volume.holder]
+        for holder in holders:
             request = mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(id=volume.id), holder=holder)
             self.volumes[volume.id] = (await self._mds.namespace.ReleaseVolume(request)).volume
 
@@ -289,6 +298,7 @@ class LocalVolumes:
     async def _take(
         self, name: str, members: Iterable[Member], labels: dict[str, str], content: StandbyContent | None
     ) -> Snapshot:
+        """Snapshot these volumes as one group, and return the first snapshot. They must hold `content`, if given."""
         request = snapshots_pb2.CreateRequest(
             volumes=[VolumeRef(id=each.volume_id) for each in members],
             name=name,
@@ -327,7 +337,8 @@ class LocalVolumes:
         """
 
         async def revert_all() -> None:
-            for first in range(0, len(members), width := self.context.config.parallel_chunks):
+            width = self.context.config.parallel_chunks
+            for first in range(0, len(members), width):
                 await gather_or_cancel(self.revert(each, point) for each in members[first : first + width])
             is_done.set()
 
@@ -434,12 +445,14 @@ class LocalVolumes:
         return replace(member, description=offered.description or member.description)
 
     async def _create(self, offered: OfferedVolume) -> Member:
+        """Create an empty standby volume for one of the other site's volumes, and add it to the record."""
         await self._delete_unfinished()
         settings = self.record.settings
         pools = (await self._mds.topology.ListPools(mds_pb2.Empty())).pools
         has_pool = any(each.name == offered.pool and each.kind == mds_pb2.POOL_KIND_BLOCK for each in pools)
         # No part of the path comes from the store, so the store cannot name an existing volume.
         path = f"{(settings.directory or '/replication/' + self.name).rstrip('/')}/{self.name}-{secrets.token_hex(8)}"
+        # The path is stored first, so that `_delete_unfinished` finds the volume after an interruption.
         await self.save(replace(self.record, new_path=path))
         request = mds_pb2.CreateVolumeRequest(
             path=path,
@@ -459,6 +472,7 @@ class LocalVolumes:
         return member
 
     async def _delete_unfinished(self) -> None:
+        """Delete the volume that an interrupted `_create` has left, if there is one."""
         if self.record.new_path:
             with suppress(NotFound):
                 await self._delete_empty(await self.context.get_volume(VolumeRef(path=self.record.new_path)))
@@ -475,6 +489,7 @@ class LocalVolumes:
         await self._delete_unfinished()
         for member in self.record.members:
             if not member.has_left and member.uid not in kept:
+                # A half-written volume is made consistent before anybody else can use it.
                 if isinstance(self.content(member), (Receiving, Reverting)):
                     points = {key: point for key, point in self.all_points.items() if member.uid in point.snapshots}
                     await self.revert(member, points[max(points)] if points else None)

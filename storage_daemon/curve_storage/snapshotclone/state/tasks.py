@@ -1,4 +1,8 @@
-"""The records of tasks, which only the active instance can write to etcd."""
+"""The records of tasks, which only the active instance can write to etcd.
+
+A *task* is a long operation, such as a backup or a restore, that runs as a sequence of named steps. The same table also
+stores *states*, which are the records of the background work. Every value in etcd is JSON behind a CRC-32C.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ CLEAN_UP = "clean up"
 DELETE_SNAPSHOT = "delete snapshot"
 """The first step of a deletion, which may have interrupted a backup."""
 ENDED = "ended"
+_CHECKSUM_BYTES = 4
 
 log = logs.get("snapshotclone")
 
@@ -139,9 +144,10 @@ class TaskTable:
         pairs, _ = await self._etcd.get_prefix(_PREFIX)
         for pair in pairs:
             try:
-                if pair.value[:4] != _checksum(pair.value[4:]):
+                checksum, body = pair.value[:_CHECKSUM_BYTES], pair.value[_CHECKSUM_BYTES:]
+                if checksum != _checksum(body):
                     raise msgspec.DecodeError("the checksum does not match")
-                task = msgspec.json.decode(pair.value[4:], type=Task)
+                task = msgspec.json.decode(body, type=Task)
             except msgspec.DecodeError as error:
                 log.error("cannot read a task in etcd; it will not be resumed", key=repr(pair.key), error=str(error))
             else:
@@ -178,6 +184,8 @@ class TaskTable:
         await self._commit({}, {_STATE_PREFIX + name.encode(): b"" if value is None else msgspec.json.encode(value)})
 
     async def _commit(self, changes: dict[str, Task | None], states: dict[bytes, bytes] | None = None) -> None:
+        """Write tasks and encoded states in one fenced transaction. None and b"" delete a record."""
+
         async def commit() -> None:
             bodies = (states or {}) | {
                 _PREFIX + key.encode(): msgspec.json.encode(task) if task else b"" for key, task in changes.items()
@@ -200,10 +208,13 @@ class TaskTable:
 
 
 def _decode_state(stored: bytes, kind: type[T]) -> T | None:
+    checksum, body = stored[:_CHECKSUM_BYTES], stored[_CHECKSUM_BYTES:]
+    if checksum != _checksum(body):
+        return None
     with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(stored[4:], type=kind) if stored[:4] == _checksum(stored[4:]) else None
+        return msgspec.json.decode(body, type=kind)
     return None
 
 
 def _checksum(body: bytes) -> bytes:
-    return int(crc32c.crc32c(body)).to_bytes(4, "little")
+    return int(crc32c.crc32c(body)).to_bytes(_CHECKSUM_BYTES, "little")

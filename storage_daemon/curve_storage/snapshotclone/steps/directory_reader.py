@@ -1,4 +1,8 @@
-"""Read the backup of a quota directory from the store, as the pages from which a restore builds it."""
+"""Read the backup of a quota directory from the store, as the pages from which a restore builds it.
+
+The backup has two streams (see `store.directory_format`). This module reads the items of the metadata stream in order,
+and gives each extent among them the next bytes of the data stream.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The copysets know which blocks are unrestored (see `wire.restores`), so the task keeps no record of them, and whatever
 it repeats or sends late is harmless. The volume may be in use, so the copy retries after every error,
 and ends only when it is complete or the volume is purged.
+
+A backup stores a volume as *pieces* of PIECE_BYTES, which are numbered by their offset and grouped into *pages* (see
+`store.format`). A background copy restores all of them. A read that needs a piece earlier has it *fetched* first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Share the service's memory and bandwidth between tasks: restores go first, and a stuck task holds up no other."""
+"""Share the service's memory and bandwidth between tasks: restores go first, and a stuck task holds up no other.
+
+`Slots` limits how much work runs at a time, and moves stuck work out of the way. `TransferSlots` builds on it: a
+transfer counts as stuck once it is late, and the transfers of other tasks wait while urgent ones are moving.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class Slots:
         Call the yielded function when the work gets stuck. It moves the work to a spare slot if one is free, and
         returns whether the work now holds no normal slot.
         """
+        # The semaphore that the work holds. Once the work runs, None means that it is in a spare slot.
         lane: asyncio.Semaphore | None = None
 
         def step_aside() -> bool:
@@ -55,6 +60,7 @@ class Slots:
         try:
             if not was_stuck():
                 await self._normal.acquire()
+                # The work may have become stuck elsewhere while this call waited.
                 if was_stuck():
                     self._normal.release()
                 else:
@@ -112,6 +118,7 @@ class TransferSlots:
         def mark_late() -> None:
             nonlocal timer, is_late
             state.is_late = is_late = True
+            # If no spare slot is free, try again later.
             if not step_aside():
                 timer = loop.call_later(1.0, mark_late)
 
@@ -138,6 +145,7 @@ class TransferSlots:
             self._urgent_until = loop.time() + _URGENT_PAUSE_SECONDS
 
     async def _give_way(self) -> None:
+        """Wait until urgent tasks have completed URGENT_PER_OTHER transfers or have stopped, one caller at a time."""
         async with self._giving_way:
             turn = self._urgent_completed + URGENT_PER_OTHER
             while self._urgent_completed < turn and self._is_urgent_work_moving():

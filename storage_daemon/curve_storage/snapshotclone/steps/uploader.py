@@ -2,6 +2,9 @@
 
 A source is read only where its identity has changed, and what was read is uploaded only where its hash has changed.
 The same code serves volumes and directories, which differ only in how they divide a snapshot into pages and pieces.
+
+`store.format` defines pages, pieces, packs, identities and hints. The *parent* is the earlier backup whose packs this
+one shares. A *checkpoint* is an index of what has been uploaded so far, from which a later attempt continues.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 A backup is a tree. Its *index* lists *pages*, each page lists *pieces* of data, and each names what is below it by its
 SHA-256. Pages and pieces are stored as *blobs* in larger objects, the *packs*, which the backups of a volume share.
+
+- A *series* is the set of backups of one volume. Only they share packs.
+- An *attempt* is one try to upload a backup. It has its own key, and its random ID is part of each pack's ID.
+- The *identity* of a piece or page of the source changes whenever its content may have changed, and is known without
+  reading it. A stored *hint* ties an identity to a hash, so that the next backup can skip what is unchanged.
+- An index is stored as a chain of sealed *sections*: the header, and then the records of its packs and pages.
 """
 
 from __future__ import annotations
@@ -175,6 +181,7 @@ class Index:
 def uses_of(pieces: Iterable[Piece]) -> dict[bytes, int]:
     """Return how many bytes these pieces of backup data occupy in each pack (object in the backup target)."""
     uses = Counter[bytes]()
+    # Equal pieces share a blob, which counts once. Unlike a set, a dictionary keeps the order.
     for blob in {blob: None for piece in pieces for blob in piece.blobs}:
         uses[blob.pack] += blob.length
     return dict(uses)
@@ -243,6 +250,7 @@ def is_id(text: str) -> bool:
 
 def series_of(backup_id: str) -> str:
     """Return the part of a backup ID that all backups of one volume have in common. Only those share stored data."""
+    # These are the last two groups of the UUID, which hold its last eight bytes.
     return backup_id[19:].replace("-", "")
 
 
@@ -253,6 +261,7 @@ def uploader_of(backup_id: str) -> bytes:
 
 def with_tag(backup_ids: Iterable[str], tag: bytes) -> set[str]:
     """Return the backup IDs that contain `tag`, the short hash of a backup name, and so may belong to that name."""
+    # The tag is in the second and third groups of the UUID, which start at its character 9.
     text = tag.hex("-", 2)
     return {each for each in backup_ids if each.startswith(text, 9)}
 
@@ -308,6 +317,7 @@ class PackBuilder:
 
 
 def _nonce(pack: bytes, offset: int) -> bytes:
+    """Return a nonce that is unique for an attempt's key: the pack's number in the attempt, and the offset."""
     return pack[13:] + offset.to_bytes(8, "little")
 
 
@@ -366,7 +376,8 @@ def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
     if any(hashlib.sha256(bytes(size)).digest() != digest for size, digest in zeros):
         raise Corruption("a piece of the backup has content other than zeros, but no stored copy")
     if page.content is Content.VOLUME:
-        start, end = page.key * VOLUME_PAGE_BYTES, min((page.key + 1) * VOLUME_PAGE_BYTES, index.header.size)
+        start = page.key * VOLUME_PAGE_BYTES
+        end = min(start + VOLUME_PAGE_BYTES, index.header.size)
         for piece in pieces:
             if piece.size > PIECE_BYTES or not start <= piece.number * PIECE_BYTES <= end - piece.size:
                 raise Corruption("a piece of the backup lies outside its page or overlaps another")
@@ -379,6 +390,7 @@ def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
 
 def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
     """Serialize an index. Characters of its description that cannot be printed are replaced."""
+    # The lengths of the packs of each attempt, in parts of bounded size. Each part becomes one record.
     lengths: dict[bytes, list[dict[bytes, int]]] = {}
     for pack, length in index.packs.items():
         parts = lengths.setdefault(attempt_of(pack), [{}])
@@ -387,13 +399,16 @@ def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
         parts[-1][pack] = length
     records: list[_Packs | Page] = [_Packs(index.keys[key], part) for key, parts in lengths.items() for part in parts]
     records += index.pages
+    # The last section is always shorter than the others, if necessary empty. That is how a reader finds the end.
     starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
+    # The name of the key is not stored here, because `decode_header` takes it from the envelope.
     header = replace(_printable(index.header), key="")
     sections = []
     purpose = _purpose(role, header.id)
     for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
         envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
         sections += [_LENGTH.pack(len(envelope)), envelope]
+        # Each section is bound to the one before it, so that none can be left out, moved or replaced.
         purpose = envelope[-CHECKSUM_BYTES:]
     return b"".join(sections)
 
@@ -415,14 +430,16 @@ def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "ind
 def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> Index:
     """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
     index = Index(decode_header(data, backup_id, sealer, role))
-    left = MAX_INDEX_BYTES
+    allowed_bytes = MAX_INDEX_BYTES
     sections = _sections(data, _purpose(role, backup_id), sealer)
-    next(sections)
+    next(sections)  # The header has been decoded above.
     for body, key in sections:
         if key != index.header.key:
             raise Corruption("the sections of the index have different keys")
-        left -= len(section := decompress(body, min(left, _MAX_SECTION_BYTES)))
-        for record in (records := decode(section, list[_Packs | Page])):
+        section = decompress(body, min(allowed_bytes, _MAX_SECTION_BYTES))
+        allowed_bytes -= len(section)
+        records = decode(section, list[_Packs | Page])
+        for record in records:
             if isinstance(record, Page):
                 _check_page(index, record)
                 index.pages.append(record)
@@ -435,7 +452,8 @@ def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "inde
 
 
 def _check_page(index: Index, page: Page) -> None:
-    if not (page.listing.blobs and all(map(index.packs.__contains__, page.packs()))):
+    """Raise Corruption unless a page can follow what has been decoded of an index."""
+    if not (page.listing.blobs and all(pack in index.packs for pack in page.packs())):
         raise Corruption("the backup uses a data object (pack) that the index does not list")
     if (page.content is Content.VOLUME) == bool(index.header.filesystem):
         raise Corruption("the index mixes a volume and files")
@@ -451,12 +469,13 @@ def _sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[byt
     """Yield the message and the key of each section, each of which is bound to the one before it."""
     start = 0
     while True:
-        body = start + _LENGTH.size
-        start = body + int.from_bytes(data[start:body], "little")
-        if len(data) < start:
+        body_start = start + _LENGTH.size
+        end = body_start + int.from_bytes(data[start:body_start], "little")
+        if len(data) < end:
             raise Corruption("the stored data is truncated or damaged")
-        yield sealer.unseal(data[body:start], purpose)
-        purpose = data[start - CHECKSUM_BYTES : start]
+        yield sealer.unseal(data[body_start:end], purpose)
+        purpose = data[end - CHECKSUM_BYTES : end]
+        start = end
 
 
 def decode(data: bytes, kind: type[T]) -> T:

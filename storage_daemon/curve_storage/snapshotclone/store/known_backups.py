@@ -1,4 +1,7 @@
-"""Remember which backups a store has, and their descriptions, without I/O. A store can have hundreds of thousands."""
+"""Remember which backups a store has, and their descriptions, without I/O. A store can have hundreds of thousands.
+
+A backup's *description* is the header of its index. A *series* is the set of backups of one volume.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,11 @@ class KnownBackups:
         return backup_id in self.by_series.get(series_of(backup_id), ())
 
     def select(self, series: str = "", name: str = "") -> set[str]:
-        """Return the IDs of one volume's backups (`series`), or else of those that may be called `name`, or all."""
+        """Return the IDs of one volume's backups (`series`), or else of those that may be called `name`, or all.
+
+        The name of an unread or unreadable backup is unknown. If `name` has a tag, which is a short hash that is also
+        part of the backup's ID, the tag tells whether it may be that one.
+        """
         if series:
             return set(self.by_series.get(series, ()))
         if tag := name_tag(name):
@@ -103,8 +110,10 @@ class KnownBackups:
         """Remember the description of a known backup."""
         if header.id in self:
             sample = self._samples.get(series := series_of(header.id), header)
-            equal = {each: getattr(sample, each) for each in _SHARED_FIELDS}
-            header = replace(header, **{each: value for each, value in equal.items() if value == getattr(header, each)})
+            # Where a field equals the sample's, use the sample's object, so that it is in memory only once.
+            values = {name: getattr(sample, name) for name in _SHARED_FIELDS}
+            equal = {name: value for name, value in values.items() if value == getattr(header, name)}
+            header = replace(header, **equal)
             self.invalidate(header.id)
             self._unread.remove(header.id)
             self.headers[header.id] = self._samples[series] = header

@@ -2,6 +2,9 @@
 
 A backup is an etcd snapshot in sealed parts, and a sealed manifest that is written last. Serial numbers order the
 backups of a cluster, so that no clock decides which one is restored or deleted.
+
+A manifest is called `TAG-SERIAL-RANDOM`, where the tag is a hash of the cluster's ID. The names of its parts add a dot
+and a number.
 """
 
 from __future__ import annotations
@@ -133,6 +136,7 @@ class MetadataStore:
             InvalidArgument: `cluster_id` is empty, and several clusters have backups.
         """
         newest: dict[str, Manifest] = {}
+        # The tags of the clusters for which a valid manifest was found. Their older, unreadable ones do not matter.
         seen: set[str] = set()
         async for name, manifest in self.read_manifests(cluster_id):
             if isinstance(manifest, Manifest):
@@ -231,6 +235,7 @@ class MetadataStore:
             await within(self._timeout, self._store.prepare(), self.where)
             self._prepared = True
         found: dict[str, int] = {}
+        # A listing is sorted by name, so a cluster's objects follow its tag, and end with the first other name.
         after = tag = _tag_of(cluster_id) if cluster_id else ""
         while after.startswith(tag) and (page := await within(self._timeout, self._store.listing(after), self.where)):
             if (last := max(name for name, _ in page)) <= after:

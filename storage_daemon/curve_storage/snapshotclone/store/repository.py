@@ -3,6 +3,13 @@
 An object store cannot fence a deposed instance, so the layout makes its late requests harmless. A pack's name contains
 a random ID of the attempt that wrote it. It is therefore never written with other content, and never used again after
 it has become garbage.
+
+`format` defines indexes, pages, pieces, blobs and packs. The layout of the store is:
+
+- `index/ID`: the index of each complete backup.
+- `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, and the collector's
+  lists of unused objects.
+- `probe/`: the objects with which the service tests the store.
 """
 
 from __future__ import annotations

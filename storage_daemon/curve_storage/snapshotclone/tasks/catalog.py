@@ -1,4 +1,8 @@
-"""List and look up backups, combining the indexes in the store with the tasks that are changing them."""
+"""List and look up backups, combining the indexes in the store with the tasks that are changing them.
+
+A backup's *description* is the header of its index. A *series* is the set of backups of one volume. While a task
+creates or deletes a backup, the task's record says what state the backup is in, whatever the store lists.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Validate requests and turn them into tasks. A repeated request returns the task of the first one."""
+"""Validate requests and turn them into tasks. A repeated request returns the task of the first one.
+
+A backup's task has the backup's ID, and so has the task that later deletes it. All other tasks have random IDs. `sn` is
+the number of a snapshot, and is 0 while the task has not taken its own yet.
+"""
 
 from __future__ import annotations
 
@@ -132,11 +136,14 @@ class Manager:
             elif existing.sn:
                 return existing
             else:
+                # This repeats a request whose task has no snapshot yet, so wait for that task.
                 backup_id = existing.id
         return self.catalog.describe(await self._wait_until(backup_id, lambda task: bool(task.source.sn)))
 
     async def delete_backup(self, reference: str) -> Task:
+        """Start or return the task that deletes a backup. Raise InUse while another task is reading the backup."""
         backup = await self.catalog.find(reference)
+        # An instant restore that has lost its task still needs the backup, and must be found by the check below.
         await self.resume_restores()
         async with self.context.lock(f"use of {backup.id}"):
             for task in self.runner.list_tasks():
@@ -151,6 +158,7 @@ class Manager:
                 return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
             if (task := self.runner.get(backup.id)).kind == "delete" and not task.error:
                 return task
+            # The record of the backup's own task, or of a failed deletion, becomes that of this deletion.
             return await self.runner.redirect(
                 backup.id, kind="delete", step=DELETE_SNAPSHOT, error=None, done_bytes=0, total_bytes=0
             )
@@ -187,7 +195,8 @@ class Manager:
         backup_id = reference if format.is_id(reference) else (await self.catalog.find(reference)).id
         for run in self.runner.list_runs():
             task = run.task
-            if task.instant and task.source.id == backup_id and 0 < task.volume_id == await self._find_volume_id(path):
+            has_volume = task.instant and task.source.id == backup_id and task.volume_id > 0
+            if has_volume and task.volume_id == await self._find_volume_id(path):
                 try:
                     await self.context.repository.read_index(backup_id)
                 except (NotFound, Corruption):
@@ -315,11 +324,13 @@ class Manager:
         path = task.target.path
         earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
         present = await find_id(path)
+        # The path is free if nothing has it (both IDs are 0), or only the volume that the task replaces.
         occupied = present != task.target.replaces
         for other in earlier:
             if other.instant and other.volume_id not in (0, present):
                 # Its volume was renamed or deleted, which frees the path.
                 continue
+            # The other task is still creating something at the path, or has created what is there now.
             if not other.ended or (occupied and other.volume_id == present):
                 if _request_of(other) == _request_of(task):
                     return other
@@ -332,6 +343,7 @@ class Manager:
         return None
 
     async def _submit(self, task: Task) -> Task:
+        """Start a task, unless its record is too large or its backup is being deleted."""
         if len(msgspec.json.encode(task)) > _MAX_RECORD_BYTES:
             raise InvalidArgument(f"the labels exceed {format_size(_MAX_RECORD_BYTES)}", todo="Use shorter labels")
         async with self.context.lock(f"use of {task.source.id}"):
@@ -340,6 +352,7 @@ class Manager:
             return await self.runner.submit(task)
 
     async def _wait_until(self, task_id: str, has_started: Callable[[Task], bool]) -> Task:
+        """Return a task once `has_started` holds. Raise its error if it fails, or Unavailable after a timeout."""
         deadline = self.context.clock.monotonic() + _START_TIMEOUT_SECONDS
         while not has_started(task := self.runner.get(task_id)):
             if failure := error_message(task.error):
@@ -365,6 +378,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
 
 
 def _finished_header(backup: pb.Backup) -> BackupHeader:
+    """Return the description of a complete backup. Raise CurveError if it is in any other state."""
     if backup.state == pb.STATE_FAILED:
         raise to_exception(backup.error)
     if backup.state == pb.STATE_DELETING:

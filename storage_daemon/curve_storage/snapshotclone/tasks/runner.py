@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -105,13 +105,20 @@ def _count_end(task: Task) -> None:
     log.info("a task has ended", task=task.id, kind=task.kind, result=result)
 
 
+class _Running(NamedTuple):
+    """An unfinished task, and the asyncio task that runs its steps."""
+
+    run: TaskRun
+    worker: asyncio.Task[None]
+
+
 class TaskRunner(ScrapeCollector):
     """Runs all unfinished backup, restore and copy tasks while this instance is the active one."""
 
     def __init__(self, context: TermContext) -> None:
         self._context = context
         self._table = context.table
-        self._running: dict[str, tuple[TaskRun, asyncio.Task[None]]] = {}
+        self._running: dict[str, _Running] = {}
         self._ended_at: dict[str, float] = {}
         self._closed = False
 
@@ -129,14 +136,14 @@ class TaskRunner(ScrapeCollector):
     def get(self, task_id: str) -> Task:
         """Return a task with its latest progress, or raise NotFound."""
         if task_id in self._running:
-            return self._running[task_id][0].task
+            return self._running[task_id].run.task
         if task_id not in self._table.tasks:
             raise NotFound("there is no such task", where=task_id[:80], todo="List the tasks: curve backup tasks")
         return self._table.tasks[task_id]
 
     def get_run(self, task_id: str) -> TaskRun | None:
         """Return the execution of an unfinished task, or None."""
-        return self._running[task_id][0] if task_id in self._running else None
+        return self._running[task_id].run if task_id in self._running else None
 
     def list_tasks(self) -> list[Task]:
         return sorted(map(self.get, self._table.tasks), key=lambda task: task.created_ms)
@@ -147,7 +154,7 @@ class TaskRunner(ScrapeCollector):
 
     def get_error(self, task: Task) -> TaskError | None:
         """Return why a task has failed or is waiting, or None."""
-        return task.error or (self._running[task.id][0].waiting if task.id in self._running else None)
+        return task.error or (self._running[task.id].run.waiting if task.id in self._running else None)
 
     async def submit(self, task: Task) -> Task:
         """Store a new task and start it. Raise Overloaded if there is no room for its record."""
@@ -205,7 +212,7 @@ class TaskRunner(ScrapeCollector):
     async def _interrupt(self, task_id: str) -> None:
         # Before Python 3.12, `wait_for` swallows a cancellation that coincides with its result.
         while task_id in self._running:
-            worker = self._running[task_id][1]
+            worker = self._running[task_id].worker
             worker.cancel()
             await asyncio.wait([worker], timeout=5.0)
 
@@ -216,7 +223,7 @@ class TaskRunner(ScrapeCollector):
             run = TaskRun(self._context, task)
             worker = asyncio.create_task(self._run(run))
             worker.add_done_callback(lambda _: self._running.pop(task_id))
-            self._running[task_id] = run, worker
+            self._running[task_id] = _Running(run, worker)
 
     async def _run(self, run: TaskRun) -> None:
         backoff = Backoff(0.2, 30.0)
@@ -248,7 +255,8 @@ class TaskRunner(ScrapeCollector):
             await run.save(**_changes_after_failure(run.task, error))
         else:
             order = [*steps, ENDED]
-            if (following := order[order.index(step) + 1]) == ENDED:
+            following = order[order.index(step) + 1]
+            if following == ENDED:
                 await self._record_verification(run.task, is_damaged=False)
             await run.save(step=following)
 

@@ -105,16 +105,17 @@ async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict
     if not disks:
         return {}
     placement = await context.mds.topology.GetPlacement(mds_pb2.Empty())
-    bitmaps = defaultdict[int, int](int)
+    # Both a disk and a volume are described by a bitmap of the replica sets that they are part of or use.
+    sets_of_disk = defaultdict[int, int](int)
     async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
         for member in replica_set.members:
-            bitmaps[member] |= 1 << position
+            sets_of_disk[member] |= 1 << position
     at_risk = set(placement.volumes_at_risk)
     found = {}
     disks.sort(key=_used_fraction, reverse=True)
     async for volume in cooperatively(volumes):
-        used = int.from_bytes(placement.volumes.get(volume, b""), "little")
-        if (disk := next((each for each in disks if bitmaps[each.id] & used), None)) is not None:
+        sets_of_volume = int.from_bytes(placement.volumes.get(volume, b""), "little")
+        if (disk := next((each for each in disks if sets_of_disk[each.id] & sets_of_volume), None)) is not None:
             found[volume] = ShortDisk(disk.id, _used_fraction(disk), volume in at_risk)
     return found
 
@@ -135,6 +136,7 @@ class Supervisor:
         self._context = context
         self._runner = runner
         self._stalls: dict[TaskRun, Stall] = {}
+        # The number of transfers that all tasks had completed at the previous check.
         self._completed = 0
 
     async def run(self) -> None:
@@ -185,9 +187,9 @@ class Supervisor:
             if (disk := disks.get(volume_id)) is None:
                 continue
             is_full = disk.used > FULL
-            if (self._is_failing(run) and disk.used > NEARLY_FULL_DISK) or (
-                (is_full or disk.is_volume_at_risk) and await takes_space(self._context, volume_id, is_full=is_full)
-            ):
+            is_stuck_on_short_disk = self._is_failing(run) and disk.used > NEARLY_FULL_DISK
+            is_urgent = is_full or disk.is_volume_at_risk
+            if is_stuck_on_short_disk or (is_urgent and await takes_space(self._context, volume_id, is_full=is_full)):
                 await self._fail_for_space(run, f"chunkserver {disk.id}", disk.used)
 
     async def check_stores(self) -> None:
@@ -219,6 +221,7 @@ class Supervisor:
                 await self._fail_for_space(run, f"the object store of file system {name}", used)
 
     def _is_failing(self, run: TaskRun) -> bool:
+        """Return whether a task has had an error or a late transfer, and no progress during the grace period."""
         stall = self._stalls.get(run, Stall())
         return (stall.has_failed or run.transfer_state.is_late) and stall.seconds >= _FAILING_GRACE_SECONDS
 
@@ -245,6 +248,8 @@ class Supervisor:
 
 def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> bool:
     """Return whether a backup's snapshot can cost a quota directory its writes. That of an idle one cannot."""
+    # `fs.protocol.model` defines these fields. A directory counts as written if it has data that is not shared with a
+    # snapshot or borrowed from another directory.
     usage = directory.usage
     in_snapshots = usage.shared + usage.borrowed
     is_written = usage.live + usage.hidden + usage.trash + usage.unlinked > in_snapshots
