@@ -74,6 +74,14 @@ class CopysetLocation:
     is_lost: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _Outage:
+    """When a chunkserver stopped responding, and when a request to it last went unanswered, in monotonic seconds."""
+
+    began: float
+    last_failure: float
+
+
 class CopysetCaller:
     """Sends requests to copyset leaders, following redirects and retrying until a deadline.
 
@@ -88,8 +96,8 @@ class CopysetCaller:
         self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_CONCURRENT_CALLS))
         # Leader transfers have their own limit, so that they never delay fencing.
         self._handovers = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
-        # For each unresponsive chunkserver address: when its outage began, and when a request last went unanswered.
-        self._outages: dict[str, tuple[float, float]] = {}
+        # By the address of each unresponsive chunkserver.
+        self._outages: dict[str, _Outage] = {}
 
     def _slot(self, key: CopysetKey) -> asyncio.Semaphore:
         """Return the semaphore that limits concurrent requests to a copyset.
@@ -161,7 +169,7 @@ class CopysetCaller:
             Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
         """
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
-        last: CurveError | None = None
+        last_error: CurveError | None = None
         hint = 0
         while True:
             target = self._locate(key)
@@ -171,6 +179,7 @@ class CopysetCaller:
                     where=f"copyset {key[0]}/{key[1]}",
                     todo="See `curve status`",
                 )
+            # Try the leader that a member has last named (`hint`), then the reported leader, and then the others.
             order = [m for m in (hint, target.leader) if m in target.members]
             order += [m for m in target.members if m not in order]
             for member in dict.fromkeys(order):
@@ -186,11 +195,12 @@ class CopysetCaller:
                     self._outages.pop(address, None)
                     return reply
                 except NotLeader as error:
-                    last = error
+                    last_error = error
                     self._outages.pop(address, None)
                     named = int(error.leader) if error.leader.isdigit() else 0
                     since = self._unresponsive_since(target.members.get(named, ""))
                     if since is not None and self._clock.monotonic() - since >= PARTITION_TIMEOUT:
+                        # This member follows a leader that the MDS cannot reach, so its redirect is useless.
                         await self._request_reachable_leader(key, target)
                         continue
                     if named and named != member and named in target.members and named != hint:
@@ -201,16 +211,16 @@ class CopysetCaller:
                     # replica, or be crashing. It will soon lose leadership, so keep trying.
                     if not error.retryable and not isinstance(error, _MEMBER_LOCAL_ERRORS):
                         raise
-                    last = error
+                    last_error = error
                     if isinstance(error, (Unavailable, DeadlineExceeded)):
                         since = self._unresponsive_since(address)
-                        self._outages[address] = began if since is None else since, self._clock.monotonic()
+                        self._outages[address] = _Outage(began if since is None else since, self._clock.monotonic())
                     if member == hint:
                         hint = 0
             left = deadline - self._clock.monotonic()
             if left <= 0:
                 raise Unavailable(
-                    f"no leader responded; last error: {last}" if last else "no member has a known address",
+                    f"no leader responded; last error: {last_error}" if last_error else "no member has a known address",
                     where=f"copyset {key[0]}/{key[1]}",
                     todo="",
                 )
@@ -221,8 +231,10 @@ class CopysetCaller:
 
         An old observation is ignored, because the chunkserver may have restarted since.
         """
-        known = self._outages.get(address)
-        return known[0] if known is not None and self._clock.monotonic() - known[1] < OUTAGE_WINDOW else None
+        outage = self._outages.get(address)
+        if outage is None or self._clock.monotonic() - outage.last_failure >= OUTAGE_WINDOW:
+            return None
+        return outage.began
 
     async def _request_reachable_leader(self, key: CopysetKey, target: CopysetLocation) -> None:
         """Request that a member reachable from the MDS become leader.

@@ -112,6 +112,7 @@ class CopysetSurveyor:
                     _add_replicas(survey, context, view, group)
 
     def _add_state(self, survey: CopysetSurvey, group: CopysetView, now: float) -> None:
+        """Put a copyset into the first of the survey's categories of availability that applies, if any."""
         context = self._context
         record = context.tables.copysets[group.key]
         is_available = context.monitor.is_available(record, now, allow_handover=True)
@@ -133,6 +134,7 @@ class CopysetSurveyor:
 
 
 def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
+    """Add the work that waits for the schedulers, and what they cannot do, to the survey."""
     groups = _replicated(view.suspect_groups())
     survey.stuck += _keys(_replicated(recover.find_stuck_recoveries(view)))
     survey.crowded += _keys(copyset_balance.find_zone_violations(view))
@@ -144,6 +146,7 @@ def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
 
 
 def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView, group: CopysetView) -> None:
+    """Add a copyset's lagging and healthy replicas, and the bytes that its rebuild must copy, to the survey."""
     record = context.tables.copysets[group.key]
     behind = context.monitor.behind(record)
     halted = context.monitor.halted(record)

@@ -22,8 +22,10 @@ NAME = "level"
 INTERVAL = 5.0
 _CHECKPOINTS = 24
 """How many times during `feature_level_delay` the elapsed time is saved in etcd, for the next MDS leader."""
-_SECONDS, _TERM = "level_{}_seconds", "level_term"
-"""The names of the etcd counters that hold the elapsed part of the delay, and the leadership term that saved it."""
+_SECONDS = "level_{}_seconds"
+"""The name of the etcd counter that holds the elapsed part of the delay before a level."""
+_TERM = "level_term"
+"""The name of the etcd counter that holds the ID of the leadership term that has saved it."""
 
 
 class PendingLevel(NamedTuple):
@@ -115,22 +117,28 @@ class FeatureLevelManager:
         if pending is None or not self._members():
             return
         if pending.behind:
+            # The delay starts again. etcd is written only if it may still hold an elapsed time.
             if self._checked_at is None or self._elapsed:
                 await self._store(pending.next, 0.0)
             self._checked_at = now
             self._elapsed = 0.0
             return
-        self._elapsed += now - self._checked_at if self._checked_at is not None else self._stored(pending.next)
-        first = self._checked_at is None
+        is_first_check = self._checked_at is None
+        if self._checked_at is None:
+            self._elapsed += self._stored(pending.next)
+        else:
+            self._elapsed += now - self._checked_at
         self._checked_at = now
-        after = context.config.feature_level_delay
-        if self._elapsed >= after and not self.is_disabled:
+        if self._elapsed >= context.config.feature_level_delay and not self.is_disabled:
             await self._raise(pending.next)
-        elif (
-            first
-            or after > self._elapsed >= context.tables.counters[_SECONDS.format(pending.next)] + after / _CHECKPOINTS
-        ):
+        elif is_first_check or self._is_checkpoint_due(pending.next):
             await self._store(pending.next, self._elapsed)
+
+    def _is_checkpoint_due(self, level: int) -> bool:
+        """Return whether the delay is still running, and enough of it has elapsed since it was last saved in etcd."""
+        delay = self._context.config.feature_level_delay
+        counters = self._context.tables.counters
+        return delay > self._elapsed >= counters[_SECONDS.format(level)] + delay / _CHECKPOINTS
 
     def _stored(self, level: int) -> int:
         """Return the seconds of `feature_level_delay` that had elapsed under the previous MDS leader.
@@ -139,6 +147,8 @@ class FeatureLevelManager:
         """
         tables = self._context.tables
         terms = tables.cluster.terms if tables.cluster is not None else ()
+        # `terms` has (ID, first version) pairs, and ends with the present term. The one before must have saved the
+        # time.
         if len(terms) < 2 or terms[-2][0] != tables.counters.get(_TERM):
             return 0
         return tables.counters.get(_SECONDS.format(level), 0)

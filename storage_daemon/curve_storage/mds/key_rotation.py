@@ -10,6 +10,9 @@ copies are replaced. Each step can be repeated by the next leader:
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
 step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.
+
+A *key record* is the wrapped data key in the form that the copysets store (`state.key_records`). The *facts* are the
+copy of the volume's records that two of them keep (`volumes.facts`).
 """
 
 from __future__ import annotations
@@ -129,6 +132,7 @@ class KeyRotation:
         return [entry for entry in entries if entry.id not in unfinished]
 
     async def _finish(self, sent: EntryRecord) -> None:
+        """Carry out the fourth step, unless the volume's key has changed since `sent` was sent to the copysets."""
         context = self._context
         async with context.locks.hold(sent.id):
             entry = context.tables.entries.get(sent.id)

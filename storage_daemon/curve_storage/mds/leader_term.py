@@ -300,6 +300,7 @@ class LeaderTerm:
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         name = getattr(work, "__qualname__", "")
+        # `close` cancels the methods whose names end in "_loop", but lets requests run to their end.
         return self._tasks.spawn(work, name="loop:" + name if name.endswith("_loop") else name)
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -315,6 +316,7 @@ class LeaderTerm:
 
     async def _metadata_version_loop(self) -> None:
         await self._loop("stamps", STAMP_INTERVAL, self.version_guard.stamp)
+        # The first loop ends if the metadata is found to be outdated, and only then does this one have work.
         await self._loop("refused metadata", STAMP_INTERVAL, self.version_guard.recheck_rejected, refused=True)
 
     async def _loop(

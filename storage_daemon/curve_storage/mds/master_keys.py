@@ -57,7 +57,9 @@ class MasterKeys:
     def update(self, loaded: Keyring) -> None:
         """Replace the master keys in use with those of a newly loaded keyring, and clear any earlier load error."""
         if loaded != self._keyring or self.error is not None:
-            self._keyring, self.wrapper, self.error = loaded, KeyWrapper(loaded), None
+            self.wrapper = KeyWrapper(loaded)
+            self._keyring = loaded
+            self.error = None
             self._ever_read |= {self.wrapper.fingerprint(name): self.wrapper for name in loaded.keys}
             log.info("loaded the keyring", active=loaded.active, names=self.wrapper.names)
 
@@ -105,6 +107,7 @@ class MasterKeys:
         if self._keyring is None:
             return None
         needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
+        # The fingerprint of each key that the keyring must have, with the words that name it in the message.
         required = dict.fromkeys(_last_active(tables), "that was active last")
         required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
         absent = required.keys() - {*map(self.wrapper.fingerprint, self.wrapper.names), *self._keyring.lost}
@@ -117,6 +120,7 @@ class MasterKeys:
         )
 
     def _check_active_key(self, tables: Tables, loaded: Keyring) -> FailedPrecondition | None:
+        """Return an error if another key, which is not declared lost, became active after the keyring's active one."""
         activations = _activations(tables)
         own = activations.get(self.wrapper.fingerprint(loaded.active))
         if own is None or all(value <= own or key in ("", *loaded.lost) for key, value in activations.items()):

@@ -48,11 +48,8 @@ class PoolSpace:
             record = self._context.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
-            disks = (
-                lost
-                if not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
-                else present
-            )
+            is_lost = not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
+            disks = lost if is_lost else present
             disks.append(capacity.Disk(record.zone, record.machine, self._context.disk_usage(member)[0]))
         counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
         return capacity.usable_bytes(counted, pool.replicas, pool.zones)

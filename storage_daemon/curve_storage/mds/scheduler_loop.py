@@ -152,6 +152,7 @@ class SchedulerLoop:
         return leader_balance.balance_with_partitions(view, filesystems, limit, pool)
 
     def _begin(self, step: Step) -> bool:
+        """Start a step as an operation, and return whether that was possible."""
         context = self._context
         record: CopysetRecord | None = context.tables.copysets.get(step.copyset)
         # The pool has been deleted in the meantime.
@@ -173,6 +174,7 @@ class SchedulerLoop:
         gone = []
         for key, step in context.operations.steps().items():
             online = context.monitor.online(step.target, now)
+            # A member can be removed while it is down. A new member gets more time than a new leader.
             leaves = step.kind is StepKind.REMOVE_PEER
             threshold = OnlineState.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else OnlineState.OFFLINE
             if key not in context.tables.copysets or (not leaves and online.value >= threshold.value):

@@ -27,6 +27,8 @@ def choose_copyset(
     def rank(copyset: CopysetView) -> tuple[int, bool, int, int, int, CopysetKey]:
         key = copyset.key
         shared_members = sum(members[member] for member in copyset.members)
+        # In order of importance: few own partitions, having a leader, a leader that leads few own partitions, few
+        # shared members, and few partitions overall.
         return own.count(key), not copyset.leader, leaders[copyset.leader], shared_members, used.get(key, 0), key
 
     return min(candidates, key=rank).key

@@ -162,6 +162,7 @@ class FilesystemRegistry:
         return keys.wrap(tables, keys.wrapper.unwrap(key_records.decode(key_record), name), name)
 
     def _has_encryption(self, record: FilesystemRecord, encrypted: bool, key_record: bytes) -> bool:
+        """Return whether an existing file system has the requested encryption and, if one is given, data key."""
         if record.data_key is None or not key_record:
             return encrypted == (record.data_key is not None)
         unwrap = self._context.master_keys.wrapper.unwrap
@@ -283,6 +284,7 @@ class FilesystemRegistry:
         return self.find_ready(record.name)
 
     def _allocating_in(self, copysets: tuple[CopysetKey, ...]) -> ExitStack:
+        """Keep the pools of these copysets from being deleted until the returned context is left."""
         stack = ExitStack()
         for pool, _ in copysets:
             stack.enter_context(self._pools.allocating_in(pool))
@@ -429,6 +431,7 @@ class FilesystemRegistry:
             raise InvalidArgument(f"{requested.id} is not a valid mount ID", where=name)
         async with self._lock:
             mount = self._context.tables.mounts.get(requested.id)
+            # A restore has found this mount's file system, which must wait until an administrator adopts it.
             if mount is not None and (
                 found := self._context.tables.findings.get((restore_findings.FILESYSTEM, mount.filesystem))
             ):

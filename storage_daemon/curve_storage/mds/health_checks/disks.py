@@ -138,11 +138,12 @@ def describe_failures(record: ChunkServerRecord) -> str:
 
 def report_halted(record: ChunkServerRecord, state: ServerState) -> HealthReason:
     """Return the health reason for a daemon whose replicas have halted on receiving data from a newer version."""
-    found = [one.halted for key in state.halted if (one := state.replicas[key]).halted]
-    why, since = min(found, key=lambda each: each[1])
+    halts = [one.halted for key in state.halted if (one := state.replicas[key]).halted]
+    # Each halt is a pair of its reason and its time. Report the earliest.
+    why, since = min(halts, key=lambda each: each[1])
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(since / 1000))
     return HealthReason(
         "replica_halted",
-        f"{len(found)} replicas on {describe_server(record)} have halted because they received data from a newer "
+        f"{len(halts)} replicas on {describe_server(record)} have halted because they received data from a newer "
         f"version, the first at {when}: {why}. {remedy('replica_halted')}",
     )

@@ -1,4 +1,9 @@
-"""Query the copysets for what a restored metadata backup lacks: facts, segments and file system partitions."""
+"""Query the copysets for what a restored metadata backup lacks: facts, segments and file system partitions.
+
+A volume's *facts* are the copy of its records that a few copysets keep (see `volumes.facts`). A segment's chunks are
+spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk. A chunk
+has a *generation* if an earlier restore has allocated it again.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +105,7 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
 
 
 async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, reply: Inventory) -> None:
+    """Merge the reply of one copyset into the inventory of the cluster."""
     inventory.level = max(inventory.level, reply.level)
     inventory.partitions += [(key, partition) for partition in reply.partitions]
     for volume, (version, facts) in reply.facts.items():
@@ -122,21 +128,34 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
         traces.sn = max(traces.sn, sn)
     async for parts in batches(reply.segments):
         for part in parts:
-            traces = inventory.volumes[part.volume]
-            is_recorded = _is_recorded(tables, part, inventory.skipped)
-            if part.generations:
-                traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
-                if is_recorded:
-                    inventory.reallocated.add((part.volume, part.first_chunk))
-            # A freed segment that has data is looked at again, with all its parts.
-            if (part.volume, part.first_chunk) in tables.freed and part.first_chunk not in traces.found:
-                traces.freed.setdefault(part.first_chunk, {})[key] = part
-                if not part.written:
-                    continue
-                traces.found[part.first_chunk] = traces.freed.pop(part.first_chunk)
-            traces.has_data[part.first_chunk] = bool(part.written) or traces.has_data.get(part.first_chunk, False)
-            if not is_recorded or (part.volume, part.first_chunk) in inventory.reallocated:
-                traces.found.setdefault(part.first_chunk, {})[key] = part
+            _add_part(tables, inventory, key, part)
+
+
+def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part: SegmentPart) -> None:
+    """Add the part of a segment that the copyset `key` holds to the traces of its volume."""
+    traces = inventory.volumes[part.volume]
+    first_chunk = part.first_chunk
+    segment_key = (part.volume, first_chunk)
+    is_recorded = _is_recorded(tables, part, inventory.skipped)
+
+    if part.generations:
+        traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
+        if is_recorded:
+            # The record may predate the new allocation, and so name the wrong copysets.
+            inventory.reallocated.add(segment_key)
+
+    # The parts of a freed segment are set aside. If one turns out to have data, the segment is examined again with all
+    # of them.
+    if segment_key in tables.freed and first_chunk not in traces.found:
+        traces.freed.setdefault(first_chunk, {})[key] = part
+        if not part.written:
+            return
+        traces.found[first_chunk] = traces.freed.pop(first_chunk)
+
+    traces.has_data[first_chunk] = bool(part.written) or traces.has_data.get(first_chunk, False)
+    # To save memory, a part is kept only if the segment's record must be rebuilt from its parts.
+    if not is_recorded or segment_key in inventory.reallocated:
+        traces.found.setdefault(first_chunk, {})[key] = part
 
 
 def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) -> bool:

@@ -113,10 +113,10 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
     """
     tables = context.tables
     assert tables.cluster is not None
-    blank = not tables.pools and tables.restore is None
+    is_blank = not tables.pools and tables.restore is None
     # If the backup of the wrong cluster was loaded, allow a second restore to correct that.
-    wrong = tables.restore is not None and tables.cluster.cluster_id not in disks
-    cluster_ids = disks if blank or wrong else {tables.cluster.cluster_id}
+    has_wrong_backup = tables.restore is not None and tables.cluster.cluster_id not in disks
+    cluster_ids = disks if is_blank or has_wrong_backup else {tables.cluster.cluster_id}
     if context.config.cluster_id:
         cluster_ids = {context.config.cluster_id}
     if cluster_ids and backup not in cluster_ids:
@@ -124,7 +124,7 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
             f"the backup belongs to cluster {backup}, but this cluster is {' or '.join(sorted(cluster_ids))}",
             todo="Use a backup of this cluster; nothing was changed",
         )
-    if not (force or blank or tables.restore is not None or context.state.refusal is not None):
+    if not (force or is_blank or tables.restore is not None or context.state.refusal is not None):
         raise FailedPrecondition(
             "etcd already holds metadata of this cluster, and it does not appear to be outdated",
             todo="Nothing was changed. To replace it with the backup anyway, use --force",
@@ -143,11 +143,13 @@ async def load(
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
+            # Only the differences are written. `missing` starts as the whole backup, and loses what etcd already has.
             missing = new_pairs()
             async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
                 missing.update(batch)
             missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
             missing.pop(marker.key, None)
+            # The marker comes first, so that no MDS serves a mixture of the backup and the previous records.
             first = {marker.key: encode(replace(marker, loading=True)), cluster.key: missing.pop(cluster.key)}
             await store.commit(first, ())
             surplus = []

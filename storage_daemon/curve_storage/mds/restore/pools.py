@@ -42,6 +42,7 @@ def silent_chunkservers(
     for pool in tables.pools.values():
         in_use = {each.id for each in known.values() if each.place == pool.place and each.admin != RETIRED}
         silent = in_use.union(added, tables.members_in.get(pool.id, ())) - heard
+        # A chunkserver that is not registered counts as a zone of its own.
         zones = {known[each].zone if each in known else each for each in silent}
         if len(silent) >= pool.replicas and len(zones) >= pool.zones:
             result |= silent
@@ -78,19 +79,19 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
         if pool_id not in tables.pools:
             records.append(restore_findings.pool_found(pool_id, pool.name))
         count = len(tables.pool_copysets.get(pool_id, ())) + len(copysets)
-        whole = pool.complete or count >= pool.copysets
-        records += [replace(pool, copysets=max(pool.copysets, count), complete=whole), *copysets]
+        is_complete = pool.complete or count >= pool.copysets
+        records += [replace(pool, copysets=max(pool.copysets, count), complete=is_complete), *copysets]
     return records
 
 
 def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
     """Rebuild a pool's record from the shape of its copysets and the registration of one `member`."""
-    one = tables.chunkservers[member]
+    registration = tables.chunkservers[member]
     known = tables.chunkservers
     [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
     # A member that is not registered counts as a zone of its own.
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(
-        id=pool_id, name=one.pool, replicas=replicas,
-        copysets=0, scatter_width=0, zones=min(zones, replicas), kind=one.kind, grows=True,
+        id=pool_id, name=registration.pool, replicas=replicas,
+        copysets=0, scatter_width=0, zones=min(zones, replicas), kind=registration.kind, grows=True,
     )  # fmt: skip

@@ -11,6 +11,10 @@ Writers continue meanwhile. They can only use segments that the inventory lists,
 restore. They are fenced only if that is uncertain, above all if copysets were skipped.
 
 Every step is idempotent, and a new leadership term starts again from step 1.
+
+A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `volumes.facts`). Its
+*traces* are all that the copysets report about it. A copyset or chunkserver is *skipped* if it does not answer and the
+administrator has chosen to continue without it. A *finding* is a record that an administrator must review.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -31,7 +35,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
 from curve_storage.mds.restore import filesystems, inventory, load_backup, pools, volumes
-from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
@@ -76,6 +80,14 @@ _STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5  # Serial numbers advance by 32 
 Each restore takes the serial numbers further ahead of the wall time, and only skipped copysets may have the highest
 ones. Every disk stores the metadata version, so the next restore learns from it how far they have come.
 """
+
+
+class _Advance(NamedTuple):
+    """How far to advance a counter: to `margin` above the highest ID that is known, and at least to `minimum`."""
+
+    highest_seen: int
+    margin: int
+    minimum: int = 0
 
 
 class RestoreProcedure:
@@ -143,7 +155,9 @@ class RestoreProcedure:
                     return await self._apply_inventory()
 
     async def _apply_inventory(self) -> None:
+        """Store the records that follow from the inventory, and end the restore."""
         context = self._context
+        # Metaserver copysets hold no facts or segments, so skipping them leaves the volumes certain.
         meta_pools = {pool.id for pool in context.tables.pools.values() if pool.kind == META}
         self._has_skipped = bool(self._silent) or any(pool not in meta_pools for pool, _ in self._skipped_copysets())
         self.status = "restoring the volumes"
@@ -213,6 +227,7 @@ class RestoreProcedure:
         return self._context.tables.restore is not None and self._context.tables.restore.skip_unreachable
 
     async def _wait_for(self, copysets: dict[CopysetKey, str]) -> None:
+        """Report in `status` which copysets do not answer and why, and pause before the next attempt."""
         self.status = (
             f"waiting for the inventory of copysets {list_copysets(sorted(copysets))} ({copysets[min(copysets)]}). "
             "Start their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
@@ -260,6 +275,7 @@ class RestoreProcedure:
         context = self._context
         cluster_inventory = self._inventory
         tables = context.tables
+        # This is the wall time in seconds, unless the clock is implausible.
         now = context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
         serials = [self._restored_serial()]
@@ -267,16 +283,18 @@ class RestoreProcedure:
         serials += [each.generation for each in traces]
         for facts in restored.values():
             serials += [facts.entry.without_pending_clone().first_serial, *(s.end_serial for s in facts.snapshots[-1:])]
-        seen = {
-            "entry": (max(cluster_inventory.volumes, default=0), STAMP_JUMP, now * 1000),
-            chunk_ids.SERIAL: (max(serials), STAMP_JUMP, (now << 5) + STAMP_JUMP),
-            VERSION: (max((each.version for each in traces), default=0), STAMP_JUMP, 0),
-            "filesystem": (max((each.filesystem for _, each in cluster_inventory.partitions), default=0), 1, now),
-            "chunkserver": (max([0, *tables.chunkservers, *tables.copysets_of]), _UNSEEN_IDS, 0),
-            "pool": (max((key[0] for key in context.monitor.holders), default=0), _UNSEEN_IDS, 0),
+        filesystem_ids = (each.filesystem for _, each in cluster_inventory.partitions)
+        advances = {
+            "entry": _Advance(max(cluster_inventory.volumes, default=0), margin=STAMP_JUMP, minimum=now * 1000),
+            chunk_ids.SERIAL: _Advance(max(serials), margin=STAMP_JUMP, minimum=(now << 5) + STAMP_JUMP),
+            VERSION: _Advance(max((each.version for each in traces), default=0), margin=STAMP_JUMP),
+            "filesystem": _Advance(max(filesystem_ids, default=0), margin=1, minimum=now),
+            "chunkserver": _Advance(max([0, *tables.chunkservers, *tables.copysets_of]), margin=_UNSEEN_IDS),
+            "pool": _Advance(max((pool for pool, _ in context.monitor.holders), default=0), margin=_UNSEEN_IDS),
         }
-        for name, (highest, margin, by_time) in seen.items():
-            await context.state.skip(name, max(max(highest, tables.counters.get(name, 0)) + margin, by_time))
+        for name, advance in advances.items():
+            highest = max(advance.highest_seen, tables.counters.get(name, 0))
+            await context.state.skip(name, max(highest + advance.margin, advance.minimum))
 
     async def _raise_level(self) -> None:
         """Raise the restored feature level to the one that the copysets have already reached."""
@@ -291,6 +309,7 @@ class RestoreProcedure:
         context = self._context
         tables = self._context.tables
         inventory_of = self._inventory.volumes
+        # A volume of the backup that no copyset knows was removed since, provided that it must have left traces.
         for entry in tables.entries.values():
             if not (entry.directory or entry.id in inventory_of):
                 inventory_of[entry.id].deleted = not self._has_skipped and volumes.must_have_traces(tables, entry)
@@ -317,11 +336,13 @@ class RestoreProcedure:
         """Move aside the volumes whose path has changed. If two have the same path, the newer facts get it."""
         tables = self._context.tables
         by_version = sorted(restored, key=lambda volume: self._inventory.volumes[volume].version)
+        # A later item replaces an earlier one, so each path belongs to the volume with the newest facts.
         owners = {restored[volume].path: volume for volume in by_version if restored[volume].entry.parent != TRASH_ID}
         directories = {path[:end] for path in owners for end, character in enumerate(path) if character == "/"}
         moved = []
         async for volume in cooperatively(restored):
             if owners.get(restored[volume].path) != volume or restored[volume].path in directories:
+                # Unless the volume is in the trash, `_assign_path` then puts it into /lost+found.
                 restored[volume].path = ""
             entry = tables.entries.get(volume)
             if entry is not None and entry.parent != TRASH_ID and tables.path(entry) != restored[volume].path:
@@ -330,18 +351,12 @@ class RestoreProcedure:
 
     async def _restore_volume(self, facts: VolumeFacts) -> None:
         """Store all records of a volume. The entry follows the segments, so that a repeated run looks at them again."""
-        context = self._context
         tables = self._context.tables
-        volume = facts.entry.id
-        traces = self._inventory.volumes[volume]
-        unreached = self._inventory.unreached
-        facts.entry = volumes.with_latest_cut(facts.entry, traces, context.next_epoch)
-        facts.entry = self._without_lost_key(volumes.with_latest_key(facts.entry, traces), tables.entries.get(volume))
-        if (pending := facts.entry.pending_clone) is not None:
-            # The interrupted attempt may have allocated the same chunks in copysets that are given up.
-            pending = replace(pending, generation=await chunk_ids.reserve(context))
-            facts.entry = replace(facts.entry, pending_clone=pending)
-        layout = SegmentLayout(tables, facts, traces, unreached if self._has_skipped else None, self._restored_serial())
+        traces = self._inventory.volumes[facts.entry.id]
+        facts.entry = await self._update_from_traces(facts.entry, traces)
+
+        unreached = self._inventory.unreached if self._has_skipped else None
+        layout = SegmentLayout(tables, facts, traces, unreached, self._restored_serial())
         async for index in cooperatively(layout.indices(), 50):
             layout.place(index)
         entry = facts.entry
@@ -352,24 +367,63 @@ class RestoreProcedure:
         if last_segment_start >= entry.size:
             entry = replace(entry, size=last_segment_start + SEGMENT_SIZE)
         if not traces.deleted:
-            # A copyset with the segment of a failed allocation has missed the volume's later epochs.
-            keys = {key for parts in traces.found.values() for key in parts}
-            if self._has_skipped or layout.is_ambiguous or traces.epoch > entry.epoch:
-                entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
-                keys.update(tables.copysets_with_layers(volume))
-                context.on_event("volume_fenced", {"volume": volume, "epoch": entry.epoch})
-            if entry.epoch > 1:
-                await self._caller.fence(volume, entry.epoch, sorted(keys - {*unreached}), context.config.fence_timeout)
-        home = tables.homes.get(volume, HomeRecord(volume=volume))
+            entry = await self._fence(entry, traces, is_ambiguous=layout.is_ambiguous)
+        await self._store_volume(entry, facts, traces, layout)
+
+    async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
+        """Return a volume with the newest snapshot number and data key, and ready to repeat an interrupted clone."""
+        context = self._context
+        entry = volumes.with_latest_cut(entry, traces, context.next_epoch)
+        entry = volumes.with_latest_key(entry, traces)
+        entry = self._without_lost_key(entry, context.tables.entries.get(entry.id))
+        if (pending := entry.pending_clone) is not None:
+            # The interrupted attempt may have allocated the same chunks in copysets that are given up.
+            pending = replace(pending, generation=await chunk_ids.reserve(context))
+            entry = replace(entry, pending_clone=pending)
+        return entry
+
+    async def _fence(self, entry: EntryRecord, traces: VolumeTraces, *, is_ambiguous: bool) -> EntryRecord:
+        """Send a volume's epoch to the copysets that may lack it, and return the volume.
+
+        It first gets a new epoch if its writer may know other segments than the restore, or is newer than its facts.
+        """
+        context = self._context
+        # A copyset with the segment of a failed allocation has missed the volume's later epochs.
+        copysets = {key for parts in traces.found.values() for key in parts}
+        if self._has_skipped or is_ambiguous or traces.epoch > entry.epoch:
+            entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
+            copysets.update(context.tables.copysets_with_layers(entry.id))
+            context.on_event("volume_fenced", {"volume": entry.id, "epoch": entry.epoch})
+        # Epoch 1 is the first, so it has no earlier writer to fence.
+        if entry.epoch > 1:
+            reachable = sorted(copysets.difference(self._inventory.unreached))
+            await self._caller.fence(entry.id, entry.epoch, reachable, context.config.fence_timeout)
+        return entry
+
+    def _rebuild_home(self, volume: int, traces: VolumeTraces) -> HomeRecord:
+        """Return the record of the copysets that have a volume's facts, including those that the inventory shows."""
+        home = self._context.tables.homes.get(volume, HomeRecord(volume=volume))
+        # If the backup knows of newer facts than were found, a skipped copyset may still have them.
         if traces.version >= home.version or not self._has_skipped:
             home = replace(home, version=traces.version, digest=digest_of(traces.facts))
-        home = replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))
-        records = [entry, *facts.snapshots, *(each for each in facts.writers if each.epoch == entry.epoch), home]
+        return replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))
+
+    async def _store_volume(
+        self, entry: EntryRecord, facts: VolumeFacts, traces: VolumeTraces, layout: SegmentLayout
+    ) -> None:
+        """Replace a volume's records in etcd with its final `entry`, the rest of its facts, and its segments."""
+        context = self._context
+        tables = context.tables
+        volume = entry.id
+        writers = [each for each in facts.writers if each.epoch == entry.epoch]
+        records = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
         kept = {each.key for each in records}
         recorded: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
-        # The finding must exist for as long as any record names a copyset in which the chunk is not allocated.
+
+        # The finding must exist for as long as any record names a copyset in which the chunk is not allocated. A new
+        # one is therefore stored before the segments, and an old one is deleted after them.
         earlier = restore_findings.incomplete_segments(tables, volume)
-        incomplete = layout.incomplete | earlier.difference(traces.found) if self._has_skipped else set()
+        incomplete = (layout.incomplete | earlier.difference(traces.found)) if self._has_skipped else set()
         if incomplete and not traces.deleted:
             await context.state.commit(restore_findings.data_skipped(volume, facts.path or str(volume), incomplete))
         elif earlier:
@@ -392,6 +446,7 @@ class RestoreProcedure:
         """Return the volume placed at `path` or, if that is empty or taken, in /lost+found with a finding."""
         lost = restore_findings.LOST_AND_FOUND
         found = self._context.tables.findings.get((restore_findings.VOLUME, entry.id))
+        # `split_new` rejects "/", so a volume without a path continues with the next candidate.
         for wanted in (path or "/", f"{lost}/{entry.id}", f"{lost}-{entry.id}"):
             with suppress(InvalidArgument):
                 names = paths.split_new(wanted)
@@ -411,6 +466,7 @@ class RestoreProcedure:
     # ---- Completion
 
     async def _finish(self) -> None:
+        """Store the file systems and the findings, raise the metadata version, and delete the `RestoreRecord`."""
         context = self._context
         tables = self._context.tables
         cluster_inventory = self._inventory
@@ -425,6 +481,8 @@ class RestoreProcedure:
         await context.state.commit_in_batches([*puts, *findings])
         assert tables.cluster is not None
         assert tables.restore is not None
+        # The new metadata version must exceed all that were ever issued, and must tell the next restore how far the
+        # serial numbers have come. See _STAMPS_PER_MS and _STAMPS_PER_SERIAL.
         stamp = max(tables.counters.get(STAMP, 0), self._version_guard.latest) + STAMP_JUMP
         stamp = max(stamp, context.next_epoch(0) * 1000 * _STAMPS_PER_MS)
         stamp = max(stamp, tables.counters[chunk_ids.SERIAL] * _STAMPS_PER_SERIAL)
@@ -435,6 +493,7 @@ class RestoreProcedure:
         context.on_event("metadata_restored", {"findings": len(tables.findings)})
 
     def _findings(self) -> list[EtcdRecord]:
+        """Return the findings about chunkservers that seem to be gone, and about everything that was skipped."""
         context = self._context
         tables = self._context.tables
         records: list[EtcdRecord] = [

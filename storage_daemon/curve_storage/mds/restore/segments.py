@@ -4,6 +4,14 @@ A segment is in its copysets before a client can learn of it, and its chunk IDs 
 that increases with each allocation. A clone or rollback replaces all segments of the volume, and the facts record its
 serial number. The volume therefore consists of the segments from `EntryRecord.first_serial` on, and a snapshot of those
 from its `first_serial` up to its `end_serial`.
+
+An *index* is a position of 1 GiB in the volume, which may have had several segments over time. Each ends up as one of:
+
+- the volume's present segment (`SegmentRecord`);
+- a *held* segment, which only the snapshots with a number from `born` up to `died` include (`HeldSegmentRecord`);
+- a *freed* segment, which nothing uses (`FreedSegmentRecord`).
+
+`inventory` defines the traces of a volume, the parts of a segment and the generations of chunks.
 """
 
 from __future__ import annotations
@@ -42,6 +50,7 @@ def _locate(parts: Mapping[CopysetKey, SegmentPart]) -> dict[int, CopysetKey]:
         generations = dict(part.generations)
         positions = (position for position in range(CHUNKS_PER_SEGMENT) if part.allocated >> position & 1)
         claims += [(generations.get(position, 0), position, key) for position in positions]
+    # The claims are sorted by generation, so the highest one for each position comes last and remains.
     return {position: key for _, position, key in sorted(claims)}
 
 
@@ -76,9 +85,11 @@ class SegmentLayout:
         self._entry = facts.entry
         self._traces = traces
         self._unreached = unreached
+        # The number and the range of serial numbers of each snapshot, oldest first.
         self._numbers = [each.sn for each in facts.snapshots]
         self._firsts = [each.first_serial for each in facts.snapshots]
         self._ends = [each.end_serial for each in facts.snapshots]
+        # By index: the held segments that the metadata has, and the first chunks of those that must be rebuilt.
         self._held: defaultdict[int, list[HeldSegmentRecord]] = defaultdict(list)
         for held in tables.held.get(facts.entry.id, {}).values():
             self._held[held.segment.index].append(held)
@@ -105,7 +116,9 @@ class SegmentLayout:
         # A restore that skipped the newest facts has assigned segments without knowing all snapshots.
         known = self._tables.snapshots.get(entry.id, ())
         is_same &= old is not None and all(sn >= old.sn or sn in known for sn in self._numbers)
-        if is_same and len(traces.has_data) == len(present) + len(held) + len(traces.found):
+        # The copysets report exactly the recorded segments and the new ones.
+        counts_match = len(traces.has_data) == len(present) + len(held) + len(traces.found)
+        if is_same and counts_match:
             return sorted(self._found)
         return sorted({*self._found, *self._held, *present})
 
@@ -139,8 +152,11 @@ class SegmentLayout:
         """Return a segment that the backup lacks, and whether a client can have learned of it."""
         parts = self._traces.found[first]
         places = _locate(parts)
+        # More allocations than positions mean that some chunk is in two copysets.
         self.is_ambiguous |= sum(each.allocated.bit_count() for each in parts.values()) > len(places)
-        pool, _ = substitute = min(places.values())
+        # A record must name a copyset for every chunk, even for one that was not found.
+        substitute = min(places.values())
+        pool, _ = substitute
         copysets = [places.get(position, substitute)[1] for position in range(CHUNKS_PER_SEGMENT)]
         segment = SegmentRecord(
             volume=self._entry.id, index=chunk_ids.index_of(first), pool=pool, first_chunk=first,
@@ -155,8 +171,12 @@ class SegmentLayout:
         )
         if len(places) == CHUNKS_PER_SEGMENT and not may_be_outdated:
             return segment, True
-        if self._unreached is None or self._is_pending(segment):
-            return segment, self._is_pending(segment)
+        if self._is_pending(segment):
+            # The unfinished clone or rollback will allocate the rest.
+            return segment, True
+        if self._unreached is None:
+            # All copysets have answered, so the allocation has failed, and no client was told of the segment.
+            return segment, False
         self.incomplete.add(first)
         return segment, True
 
@@ -171,9 +191,11 @@ class SegmentLayout:
         return replace(segment, born=min([segment.born, *self._numbers[after : after + 1]]))
 
     def _is_pending(self, segment: SegmentRecord) -> bool:
+        """Return whether a segment was allocated by the volume's unfinished clone or rollback."""
         return self._entry.pending_clone is not None and _serial(segment) >= self._entry.pending_clone.serial
 
     def _is_current(self, segment: SegmentRecord) -> bool:
+        """Return whether no completed clone or rollback has replaced a segment."""
         return _serial(segment) >= self._entry.first_serial
 
     def _snapshots_with(self, segment: SegmentRecord) -> range:
@@ -181,6 +203,7 @@ class SegmentLayout:
         return range(bisect_right(self._ends, _serial(segment)), bisect_right(self._firsts, _serial(segment)))
 
     def _has_data(self, segment: SegmentRecord) -> bool:
+        """Return whether a segment has data, or may have some in a skipped copyset."""
         return self._traces.has_data.get(segment.first_chunk) or any(
             (segment.pool, copyset) in (self._unreached or ()) for copyset in set(segment.copyset_ids())
         )
@@ -192,15 +215,17 @@ class SegmentLayout:
         for segment in segments:
             if self._is_pending(segment):
                 # The cleaner repeats the clone or rollback with the same chunk IDs, unless the volume was purged.
-                records += [segment.as_freed()] if self._entry.status == DELETING else []
+                if self._entry.status == DELETING:
+                    records.append(segment.as_freed())
             elif self._is_current(segment) or self._snapshots_with(segment):
                 used.append(segment)
             else:
+                # No snapshot includes it. The cleaner discards the data of such a held segment, and then frees it.
                 records.append(HeldSegmentRecord(segment=segment, died=segment.born))
         # Between two rollbacks, an index is allocated again only after a failure, which leaves a segment without data.
-        for (is_current, _), group in groupby(
-            used, lambda each: (self._is_current(each), self._snapshots_with(each).stop)
-        ):
+        # The segments of one such period are rivals, of which those with data are kept, or else the newest.
+        periods = groupby(used, lambda each: (self._is_current(each), self._snapshots_with(each).stop))
+        for (is_current, _), group in periods:
             rivals = sorted(group, key=self._last_allocation)
             kept = [each for each in rivals if self._has_data(each)]
             self.is_ambiguous |= is_current and len(rivals) > 1 and len(kept) != 1
@@ -210,6 +235,7 @@ class SegmentLayout:
         return records
 
     def _record(self, segment: SegmentRecord, successor: SegmentRecord | None) -> EtcdRecord:
+        """Return the record of a segment that is kept. `successor` is the next one kept from the same period."""
         if successor is None and self._is_current(segment):
             return segment
         snapshots = self._snapshots_with(segment)

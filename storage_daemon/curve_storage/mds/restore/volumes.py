@@ -2,6 +2,9 @@
 
 The facts always take precedence over the backup, even over a later change that the backup has. Nothing can have relied
 on a change that was not recorded, and an earlier restore of another backup may have continued without it.
+
+A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `mds.volumes.facts`). Its
+*traces* are all that the copysets have reported about it (see `inventory`).
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
     volume too, but its segments were found, the result has no path.
     """
     home = tables.homes.get(volume)
+    # The exception is a backup that knows of newer facts, which a skipped copyset may have.
     if traces.facts and not (has_skipped and home and home.version > traces.version):
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:

@@ -1,4 +1,7 @@
-"""Drain chunkservers, spread replicas over zones, and balance data and copysets according to the disks' capacities."""
+"""Drain chunkservers, spread replicas over zones, and balance data and copysets according to the disks' capacities.
+
+As in `view.model`, a *node* here is a chunkserver or metaserver, a *group* is a copyset, and a *place* is a pool.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,11 @@ def drain(view: ClusterView) -> list[Step]:
     """
     steps: list[Step] = []
     failed = {node.id for node in view.nodes.values() if node.failed}
-    for group in sorted(
-        view.suspect_groups(), key=lambda g: failed.isdisjoint(g.members) or bool(view.failed_attempts.get(g.key))
-    ):
+
+    def can_wait(group: CopysetView) -> bool:
+        return failed.isdisjoint(group.members) or bool(view.failed_attempts.get(group.key))
+
+    for group in sorted(view.suspect_groups(), key=can_wait):
         if not view.is_idle(group):
             continue
         for member in sorted(group.members, key=lambda m: m not in failed):
@@ -63,6 +68,7 @@ def find_immovable(view: ClusterView, chunkserver: int) -> list[CopysetView]:
 
 
 def _has_destination(view: ClusterView, group: CopysetView, member: int) -> bool:
+    """Return whether any chunkserver could take a member's replica, even one that must first delete a stale one."""
     anywhere = replace(group, stale_holders=frozenset())
     return bool(view.target_for(anywhere, [m for m in group.members if m != member]))
 
@@ -140,12 +146,14 @@ class _Balancer:
         self._turn = turn
         total = sum(shares.values())
         self._average = sum(map(view.stored, shares)) / total
-        self._low, self._high = self._average - tolerance, self._average + tolerance
+        self._low = self._average - tolerance
+        self._high = self._average + tolerance
         # A move must gain this much, so that a few writes do not make its reverse worthwhile.
         self._margin = tolerance / 2
         copysets = sum(view.load[node] for node in shares)
         weights = {node: max(share, _MIN_QUOTA * total / len(shares)) for node, share in shares.items()}
         scale = copysets / sum(weights.values())
+        # The number of copysets that each chunkserver should have.
         self._quotas = {node: weight * scale for node, weight in weights.items()}
         self._count_gap = max(_MIN_COUNT_GAP, tolerance * copysets / len(shares))
         self._leaving = {step.old for step in view.steps.values() if step.kind is StepKind.CHANGE_PEER}
@@ -261,7 +269,8 @@ class _Balancer:
             return sources
         half = _MAX_SOURCES // 2
         others = sources[half:]
-        first = self._turn % -(-len(others) // half) * half
+        turns_per_round = (len(others) + half - 1) // half
+        first = (self._turn % turns_per_round) * half
         return sources[:half] + others[first : first + half]
 
     def _choose_replica(

@@ -97,6 +97,7 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
 
 
 def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:
+    """Plan about `limit` transfers in one pool. `count` has the leaders of each chunkserver, and is updated."""
     steps: list[Step] = []
     exhausted: set[int] = set()
     sources, fewest = _rank_sources(view, pool, count)

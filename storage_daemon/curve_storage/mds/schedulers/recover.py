@@ -19,6 +19,7 @@ def recover(view: ClusterView) -> list[Step]:
             continue
         replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
         in_place = [m for m in dead if _can_recreate_in_place(view, group, m)]
+        # Of several dead members, prefer one that has a replacement, and then one that can be recreated in place.
         old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
         remaining = [m for m in group.members if m != old]
         if len(group.members) > group.replicas:

@@ -1,4 +1,9 @@
-"""Complete the background work of snapshots and clones. Every step is derived from the records and can be repeated."""
+"""Complete the background work of snapshots and clones. Every step is derived from the records and can be repeated.
+
+A *cut* is the list of a volume's snapshots that its copysets are sent (`volumes.cuts`). A *hidden* snapshot is one that
+users no longer see. A *held* segment was replaced by a rollback, and is kept for snapshots. To *retire* a segment is to
+make its copysets discard the data that no snapshot includes.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +74,7 @@ class SnapshotCleaner:
         return bool(entry.pending_clone or entry.flattening or entry.sent_cut_version != entry.cut_version)
 
     async def _attempt(self, volume: int) -> None:
+        """Do the work of one volume. If some is left or an error occurs, the next run examines the volume again."""
         tables = self._tables
         is_done = False
         tables.changed_layered.discard(volume)

@@ -3,6 +3,9 @@
 A clone and a rollback are the same operation: the volume gets new segments in the copysets of a snapshot's segments,
 and their chunks start with the snapshot's contents. The operation takes effect when `EntryRecord.pending_clone` is
 committed. The volume cannot be used until `Clones.complete` has carried it out, which can be repeated after a crash.
+
+A clone *shares* the data of its source snapshot until it is *flattened*, which copies that data. `sn` is the number of
+a snapshot. `volumes.cuts` and `volumes.facts` define cuts and facts.
 """
 
 from __future__ import annotations
@@ -139,6 +142,7 @@ class Clones:
         return self._namespace.find_volume("", entry.id)
 
     def _find_existing(self, volume: int, sn: int, target: CloneTarget) -> EntryRecord | None:
+        """Return the clone that an earlier, equal request has created, or None. Raise AlreadyExists for any other."""
         entry = self._namespace.lookup(paths.split_new(target.path))
         if entry is None or (
             entry.origin is not None
@@ -155,6 +159,7 @@ class Clones:
         )
 
     async def _add(self, volume: int, sn: int, target: CloneTarget, flushed: bool, timeout: float) -> EntryRecord:
+        """Store the record of a new clone, which `complete` then carries out. The caller holds the source's lock."""
         context = self._context
         tables = self._tables
         snapshot = self._snapshots.find("", volume, sn) if sn else None
@@ -174,6 +179,7 @@ class Clones:
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")
             if snapshot is None:
+                # The present contents are cloned through a snapshot that users do not see.
                 draft = SnapshotRecord(volume=volume, name=f"clone-{entry_id}", flushed=flushed, hidden=True)
                 (snapshot,) = await self._snapshots.take([draft], timeout)
             # A restore of the metadata must not find the clone without its source.
@@ -187,9 +193,8 @@ class Clones:
             await self._namespace.insert(entry, parent, target.path)
         context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
         # Flattening the source instead of the clone serves all of its clones, and frees the deleted volumes before it.
-        if admission.needs_flattening(tables, source := tables.entries[volume]) and admission.may_grow(
-            self._space.ledger, source
-        ):
+        source = tables.entries[volume]
+        if admission.needs_flattening(tables, source) and admission.may_grow(self._space.ledger, source):
             await context.state.commit(replace(source, flattening=True))
         return entry
 
@@ -237,6 +242,7 @@ class Clones:
         context = self._context
         restore_findings.check_nothing_skipped(self._tables, "roll back the volume")
         async with context.locks.hold(volume):
+            # A retry finds its own ID in the record, and only completes the rollback.
             if not request_id or request_id != self._namespace.find_volume("", volume).rollback_id:
                 entry = self._namespace.find_complete_volume(volume)
                 snapshot = self._snapshots.find("", volume, sn)
@@ -268,6 +274,7 @@ class Clones:
         return self._namespace.find_volume("", volume)
 
     async def _with_pending_clone(self, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:
+        """Return a volume with a pending clone of, or rollback to, a snapshot. The caller stores it."""
         serial = await chunk_ids.reserve_for_clone(self._context, max(entry.sn, snapshot.sn + 1))
         return replace(
             entry,
@@ -350,11 +357,11 @@ class Clones:
             self._record_flatten_progress(entry.id, left)
             return
         async with context.locks.hold(entry.id):
-            now = self._tables.entries.get(entry.id)
+            current = self._tables.entries.get(entry.id)
             # The replies do not cover a rollback that began in the meantime.
-            if now is None or now.pending_clone or self._tables.segments_of(entry.id) != segments:
+            if current is None or current.pending_clone or self._tables.segments_of(entry.id) != segments:
                 return
-            await context.state.commit(replace(now, sources=(), flattening=False))
+            await context.state.commit(replace(current, sources=(), flattening=False))
         self._flatten_progress.pop(entry.id, None)
         context.on_event("volume_flattened", {"volume": entry.id})
 
@@ -378,6 +385,7 @@ class Clones:
 def _clone_requests(
     volume: int, pending: PendingClone, sources: Iterable[SegmentRecord]
 ) -> dict[CopysetKey, CloneRequest]:
+    """Return the request for each copyset, which lists ranges as (first new chunk, count, first source chunk)."""
     ranges: defaultdict[CopysetKey, list[tuple[int, int, int]]] = defaultdict(list)
     for source in sources:
         first = chunk_ids.first_chunk(pending.serial, source.index)

@@ -8,6 +8,9 @@ A snapshot is taken under its volume's lock, in four steps:
 4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot.
 
 If the third step is never reached, the cleaner sends the pending cut, which removes the snapshot from the copysets.
+
+A *cut* is the versioned list of a volume's snapshots, which its copysets apply (`volumes.cuts`). It is *pending* while
+`sent_cut_version` is behind `cut_version`. The *facts* are the copy of its records in the copysets (`volumes.facts`).
 """
 
 from __future__ import annotations
@@ -82,7 +85,8 @@ class Snapshots:
     def find(self, path: str, entry_id: int, sn: int, name: str = "") -> SnapshotRecord:
         """Return a snapshot by its number or, if that is 0, by its name. Raise NotFound if it is missing or hidden."""
         for snapshot in self.select(self._namespace.find_with_deleted(path, entry_id)):
-            if snapshot.sn == sn if sn else snapshot.name == name:
+            is_wanted = snapshot.sn == sn if sn else snapshot.name == name
+            if is_wanted:
                 return snapshot
         raise NotFound(
             "no such snapshot", where=f"{path or entry_id}@{sn or name}", todo="List the snapshots: curve snapshot list"
@@ -186,6 +190,7 @@ class Snapshots:
             return await self.take(missing, timeout) if missing else []
 
     def _find_existing(self, volumes: Sequence[int], name: str, group: str, unique_name: bool) -> list[SnapshotRecord]:
+        """Return the snapshots of an earlier, equal request. Raise AlreadyExists if others have the name."""
         found = self.select(None if unique_name else volumes, name=name)
         if found and {(each.volume, each.group) for each in found} != {(volume, group) for volume in volumes}:
             raise AlreadyExists(
@@ -251,6 +256,7 @@ class Snapshots:
         now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume, holder)
+            # The snapshot's number is at least the one that writes carry now. Later writes carry the next one.
             sn = context.next_epoch(max(entry.sn, 1) - 1)
             version = context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
@@ -264,6 +270,7 @@ class Snapshots:
         limit = min(timeout, context.config.fence_timeout)
         with self._reporting_failure(names):
             await gather_all([self._send_pending_cut(entry.id, limit) for entry in entries])
+        # The three statements that follow are steps 1 to 3 in the module's docstring.
         await context.state.commit(*entries)
         with self._reporting_failure(names):
             if len(cuts) > 1:

@@ -1,4 +1,9 @@
-"""Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it."""
+"""Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it.
+
+The *ledger* (`view.ledger`) charges the space of each pool to its volumes. *Held* bytes are those that a volume stores
+only for its snapshots. The *reserve* (`view.space_reserve`) keeps the last part of nearly full disks from the volumes
+that store more than their size.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +105,7 @@ class SpaceMeter:
         self.volumes_at_risk = self._compute_reserve(soon).volumes
 
     def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
+        """Return the volumes to block and the disks on which to block them, given how full each disk is."""
         context = self._context
         ledger = self._space.ledger
         volumes: list[int] = []
@@ -110,6 +116,7 @@ class SpaceMeter:
                 continue
             capacity = self._space.installed_capacity(pool.name)
             charged = ledger.totals(pool.name).charged
+            # Nothing is blocked unless the pool is overcommitted and some volume exceeds its size.
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
             # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
@@ -270,6 +277,7 @@ class SpaceMeter:
                 await self._context.state.commit(replace(entry, flattening=True))
 
     def _purge_trashed_clones(self, entry: EntryRecord) -> None:
+        """Purge the clones in the trash that alone keep a volume's deleted snapshots, if they are its tenant's."""
         ledger = self._space.ledger
         tenant = tenant_of(entry.owner, entry.labels)
         chosen: set[int] = set()

@@ -39,6 +39,7 @@ def decode(key_record: bytes) -> WrappedKey:
 
 def merge(record: _RecordT, key_record: bytes) -> _RecordT:
     """Return the record of a volume or file system, updated with the data key in `key_record` if that is newer."""
+    # The version comes first and is big-endian, so comparing the bytes compares the versions.
     if key_record <= encode(record):
         return record
     return replace(record, data_key=decode(key_record), key_version=int.from_bytes(key_record[:_VERSION_BYTES]))

@@ -35,6 +35,8 @@ _ENVELOPE = struct.Struct("<BBI")
 _MAGIC = 0xC5
 _VERSION = 1
 
+# The values of `EntryRecord.status`. DELETING means that the volume has been purged and awaits its removal, and CLONING
+# that it has a pending clone or rollback.
 CREATED = 0
 DELETING = 1
 CLONING = 2
@@ -650,11 +652,13 @@ _encoder = msgspec.msgpack.Encoder()
 _decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
     name: msgspec.msgpack.Decoder(cls) for name, cls in TABLES.items()
 }
+# The number of fields that this version stores for each table. `newer` is not stored as a field of its own.
 _FIELDS = {name: len(cls.__struct_fields__) - 1 for name, cls in TABLES.items()}
 
 
 def _count_fields(body: memoryview) -> int:
     """Return the number of entries in an encoded MessagePack map."""
+    # A small map has the count in its first byte (0x80 to 0x8F). A larger one has it in the next two.
     return body[0] & 0x0F if body[0] >> 4 == 8 else int.from_bytes(body[1:3], "big")
 
 

@@ -16,7 +16,9 @@ LOST_AND_FOUND = "/lost+found"
 VOLUME = "volume_found"
 FILESYSTEM = "filesystem_found"
 DATA_SKIPPED = "data_skipped"
-SKIPPED = _COPYSETS_SKIPPED, _CHUNKSERVERS_SKIPPED = "copysets_skipped", "chunkservers_skipped"
+_COPYSETS_SKIPPED = "copysets_skipped"
+_CHUNKSERVERS_SKIPPED = "chunkservers_skipped"
+SKIPPED = (_COPYSETS_SKIPPED, _CHUNKSERVERS_SKIPPED)
 """The kinds of findings after which segments and facts may exist that the metadata lacks."""
 SKIPPED_REMEDY = (
     "Start their chunkservers and run `curve metadata restore --in-place --force`, or give up their data: "

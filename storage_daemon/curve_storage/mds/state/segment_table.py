@@ -28,6 +28,7 @@ _CACHED_PLACEMENTS = 1 << 14
 
 @lru_cache(_CACHED_PLACEMENTS)
 def _pack_placement(pool: int, copysets: bytes) -> bytes:
+    # The first offset at which a string occurs again in itself doubled is the length of its repeating pattern.
     period = (copysets + copysets).find(copysets, 1) if copysets else 1
     return _PLACEMENT.pack(pool, len(copysets) // period) + copysets[:period]
 
@@ -127,5 +128,6 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
             newest = islice(reversed(self._packed.values()), added)
             placements = dict.fromkeys(packed[_IDENTITY.size :] for packed in newest)
             keys = {key for each in placements for key, _ in count_chunks(*_unpack_placement(each))}
-            self._copysets, self._examined = tuple(keys.union(self._copysets)), len(self._packed)
+            self._copysets = tuple(keys.union(self._copysets))
+            self._examined = len(self._packed)
         return self._copysets

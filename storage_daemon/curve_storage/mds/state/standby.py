@@ -185,13 +185,13 @@ class StandbyTables:
     async def _read_stream(self, first: _Marker, last: _Marker, timeout: float) -> tuple[list[Change], _Marker]:
         """Return the changes of records between two markers, and the last marker as the stream has reported it."""
         changes: list[Change] = []
-        is_proved = False
+        has_first_marker = False
         async with aclosing(replay(self._client, _WATCHED, first.revision, timeout)) as stream:
             async for change in stream:
-                if not is_proved:
+                if not has_first_marker:
                     if (change.key, change.value, change.revision) != (MARKER_KEY, first.value, first.revision):
                         break
-                    is_proved = True
+                    has_first_marker = True
                 elif (change.key, change.value) == (MARKER_KEY, last.value):
                     return changes, _Marker(last.value, change.revision)
                 elif change.revision >= last.revision:

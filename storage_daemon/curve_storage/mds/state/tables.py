@@ -113,6 +113,7 @@ class Tables:
     level: int = OLDEST
     """The cluster's feature level."""
     schedulers: dict[str, bool] = field(default_factory=dict)
+    # The number of allocated chunks in each copyset.
     chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
     # The number of allocated chunks on each chunkserver.
     chunks_on: Tally[int] = field(default_factory=Tally)
@@ -195,6 +196,7 @@ class Tables:
         self._note_change(record)
         match record:
             case EntryRecord():
+                # The difference is 1 if the volume enters the trash, and -1 if it leaves it.
                 if (change := _is_deleted(record) - _is_deleted(old)) and record.id in self.segments:
                     self._count_deleted(self.segments[record.id].count_chunks().items(), change)
                 self.entries[record.id] = record
@@ -361,9 +363,13 @@ class Tables:
         pool = self.pools.get(record.pool)
         if pool is not None:
             self._check_members(key, pool)
-        (self.unestablished.discard if record.established else self.unestablished.add)(key)
+        if record.established:
+            self.unestablished.discard(key)
+        else:
+            self.unestablished.add(key)
 
     def _move(self, key: CopysetKey, before: tuple[int, ...], after: tuple[int, ...]) -> None:
+        """Update the indices by chunkserver for a copyset whose members change from `before` to `after`."""
         chunks = self.chunks_in.get(key, 0)
         pool = self.members_in.setdefault(key[0], Tally())
         for member in before:
@@ -384,6 +390,7 @@ class Tables:
                 self.versions[member] += 1
 
     def _count_chunks(self, segment: SegmentRecord, delta: int) -> None:
+        """Add a segment to the counts of chunks if `delta` is 1, or subtract it if `delta` is -1."""
         self.pool_segments[segment.pool] += delta
         for key, count in count_chunks(segment.pool, segment.copysets):
             change = delta * count
@@ -404,10 +411,17 @@ class Tables:
                 self.deleted_chunks_on[member] += delta * count
 
     def _check_members(self, key: CopysetKey, pool: PoolRecord) -> None:
+        """Update whether a copyset is listed as having the wrong number of members, or too few zones."""
         members = self.copysets[key].members
-        (self.wrong_replica_count.discard if len(members) == pool.replicas else self.wrong_replica_count.add)(key)
+        if len(members) == pool.replicas:
+            self.wrong_replica_count.discard(key)
+        else:
+            self.wrong_replica_count.add(key)
         zones = {known.zone for member in members if (known := self.chunkservers.get(member)) is not None}
-        (self.zone_violations.add if len(zones) < min(pool.zones, len(members)) else self.zone_violations.discard)(key)
+        if len(zones) < min(pool.zones, len(members)):
+            self.zone_violations.add(key)
+        else:
+            self.zone_violations.discard(key)
 
     # ---- Queries
 
@@ -544,6 +558,7 @@ class ClusterState:
         self.commits = 0
         self.surrendered = False
         self._commits_in_flight = 0
+        # The counters to which `reserve` has applied its floor, and the next ID that each counter issues.
         self._floored: set[str] = set()
         self._next: dict[str, int] = {}
         self._reserving = asyncio.Lock()
@@ -565,6 +580,7 @@ class ClusterState:
         marker = RestoreRecord(id=0).key
         prefixes = [PREFIX]
         if any([key == marker and is_partial_backup(value) async for key, value in self._store.load(marker)]):
+            # The other records may contradict each other. These are all that a repeated restore needs.
             prefixes = [f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/", marker]
         count = 0
         for prefix in prefixes:

@@ -149,13 +149,16 @@ class MetadataVersionGuard:
         self._begun = False
         self._settled = False
         self._stamped = 0
+        """The value of `ClusterState.commits` when the version was last incremented."""
         self.latest = 0
         """The highest metadata version number (stamp) that any chunkserver has reported."""
         self._latest_marks: set[MetadataMark] = set()
         """The marks with the highest version number that heartbeats have carried during a restore."""
         self._mark = NO_MARK
         self._mark_commits = -1
+        """The value of `ClusterState.commits` for which `_mark` was computed."""
         self._witnesses: set[int] = set()
+        """The chunkservers that have confirmed in this term that they have seen no newer metadata."""
         self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
         self._new: set[int] = set()
@@ -400,6 +403,7 @@ class MetadataVersionGuard:
         return min(known, 1) if waited < beat.offline_after else 0
 
     def _known(self) -> set[int]:
+        """Return the chunkservers that could have seen newer metadata: all but the retired and the new ones."""
         servers = self._context.tables.chunkservers.values()
         return {record.id for record in servers if record.admin != RETIRED} - self._new
 

@@ -66,8 +66,10 @@ def check_candidates(candidates: Sequence[PlacementCandidate], *, replicas: int,
 
 def copyset_count(chunkservers: int, replicas: int, per_chunkserver: int, scatter_width: int) -> int:
     """Return the default number of copysets: enough to reach both `per_chunkserver` and `scatter_width`."""
-    wanted = max(per_chunkserver, -(-scatter_width // max(1, replicas - 1)))
-    return max(1, -(-chunkservers * wanted // replicas))
+    # Each copyset gives a chunkserver at most this many partners. Both divisions round up.
+    partners = max(1, replicas - 1)
+    wanted = max(per_chunkserver, (scatter_width + partners - 1) // partners)
+    return max(1, (chunkservers * wanted + replicas - 1) // replicas)
 
 
 def generate(
@@ -160,6 +162,7 @@ def plan(
     """
     check_candidates(candidates, replicas=replicas, zones=zones, where=where)
     zone_sizes = Counter(candidate.zone for candidate in candidates)
+    # If all replicas must be in different zones, a chunkserver has no partner in its own.
     reachable = len(candidates) - (max(zone_sizes.values()) if zones >= replicas else 1)
     if scatter_width > reachable:
         raise FailedPrecondition(

@@ -127,6 +127,7 @@ class PoolAbandonment:
 
 
 async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int) -> None:
+    """Delete all records of a volume, without deleting its chunks. This is step 2."""
     tables = context.tables
     async with context.locks.hold(volume):
         if (entry := tables.entries.get(volume)) is None:
@@ -148,6 +149,7 @@ async def _delete(context: MdsContext, records: Iterable[EtcdRecord]) -> None:
 
 
 async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
+    """Retire the pool's chunkservers that are down or have failed, and hold no copyset of another pool."""
     tables = context.tables
     members = context.members_of_pool(pool)
     lost = [

@@ -296,11 +296,12 @@ class TopologyRegistry:
 
         A future MDS leader needs these before it receives a heartbeat itself. Capacity changes of up to 2% are ignored.
         """
-        grown = abs(capacity - record.capacity) * 50 > record.capacity if capacity else False
-        same = version in ("", record.version) and level == record.level
+        # A capacity of 0, and an empty address or version, mean that the heartbeat does not report them.
+        is_resized = capacity != 0 and abs(capacity - record.capacity) * 50 > record.capacity
+        has_same_address = address in ("", record.address)
+        has_same_version = version in ("", record.version) and level == record.level
         kept_ms = with_disk_age(record, kept_ms).kept_ms
-        same = same and kept_ms == record.kept_ms
-        if record.confirmed and not grown and address in ("", record.address) and same:
+        if record.confirmed and has_same_address and has_same_version and not is_resized and kept_ms == record.kept_ms:
             return
         async with self._context.topology_lock:
             present = self._context.tables.chunkservers[record.id]
@@ -308,7 +309,7 @@ class TopologyRegistry:
                 present,
                 confirmed=True,
                 address=address or record.address,
-                capacity=capacity if grown else record.capacity,
+                capacity=capacity if is_resized else record.capacity,
                 version=version or record.version,
                 level=level,
                 kept_ms=kept_ms,
@@ -339,6 +340,7 @@ class TopologyRegistry:
             every = self._context.tables.chunkservers.values()
             return failing_disks.record_failure(record, beat.failed_ms, beat.failure, self._context.now_ms(), every)
 
+        # Nearly all heartbeats report nothing new, and need not wait for the lock.
         if changed() is self._context.tables.chunkservers[chunkserver]:
             return
         async with self._context.topology_lock:
@@ -567,6 +569,7 @@ class TopologyRegistry:
         return pool
 
     def _check_same(self, pool: PoolRecord, replicas: int, copysets: int, scatter: int, zones: int, kind: int) -> None:
+        """Raise AlreadyExists unless an existing pool matches a request, in which 0 leaves a count open."""
         differs = [
             f"{what} {have}, not {want}"
             for what, have, want in (

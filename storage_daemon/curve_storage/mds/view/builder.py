@@ -12,8 +12,10 @@ from curve_storage.mds.view.operations import ChangeState, Operations
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ServerReport
 from curve_storage.units import CHUNK_SIZE
 
-READWRITE, PENDING, RETIRED = 0, 1, 2
-"""The administrative states of a chunkserver, as in `AdminState` in mds.proto. PENDING means "being drained"."""
+# The administrative states of a chunkserver, as in `AdminState` in mds.proto. PENDING means "being drained".
+READWRITE = 0
+PENDING = 1
+RETIRED = 2
 _NOBODY = frozenset[int]()
 """Shared by all views, because thousands of empty sets would trigger full garbage collections."""
 

@@ -46,7 +46,9 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         zone_sizes[disk.zone] += disk.capacity
     if len(zone_sizes) < zones or len(disks) < replicas:
         return 0, ()
+    # A disk whose machine is unknown counts as a machine of its own.
     machines = [(disk.zone, disk.machine or number) for number, disk in enumerate(disks)]
+    # The most copies of a byte that one machine and one zone may hold.
     per_machine = max(1, replicas - len(set(machines)) + 1)
     per_zone = replicas - zones + 1
     usable = zone_sizes.total() / replicas
@@ -59,6 +61,7 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         in_zone: dict[object, _Amount] = {}
         for machine in dict.fromkeys(machines):
             _add(in_zone, machine[0], _limit(on_machine[machine], per_machine, usable))
+        # The zones must hold `replicas` copies in all, and `zones` copies if each is counted for at most one.
         fits = min(
             _solve([_limit(amount, per_zone, usable) for amount in in_zone.values()], replicas, usable),
             _solve([_limit(amount, 1, usable) for amount in in_zone.values()], zones, usable),
@@ -68,6 +71,7 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         usable = fits
 
     def fraction(amount: _Amount, copies: int) -> float:
+        """Return the part of a machine's or zone's space that is used if it may hold `copies` copies."""
         return min(1.0, copies * usable / max(1.0, amount.at(usable)))
 
     return usable, tuple(
@@ -92,6 +96,7 @@ def _add(totals: dict[object, _Amount], key: object, amount: _Amount) -> None:
 
 
 def _limit(amount: _Amount, copies: int, usable: float) -> _Amount:
+    """Return `amount`, capped at `copies` complete copies of `usable` bytes."""
     return _Amount(0, copies) if amount.at(usable) > copies * usable else amount
 
 

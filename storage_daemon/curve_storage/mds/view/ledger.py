@@ -2,6 +2,9 @@
 
 The ledger keeps an account for each volume, and totals for each pool. An account is computed again only when the
 records or the measured usage of its volume, or the account of one of its clones, have changed.
+
+A deleted volume stays in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
+clones need it. A *tenant* is the namespace of a volume's PVC, or else its owner.
 """
 
 from __future__ import annotations
@@ -274,6 +277,7 @@ class SpaceLedger:
                 self._readers.setdefault(source, {})[volume] = size
 
     def _book(self, account: Account, sign: int) -> None:
+        """Add an account to the totals (`sign` is 1) or subtract it (-1), and mark its sources for an update."""
         for key in ((account.pool, ""), (account.pool, account.tenant)):
             totals = self._totals[key] = self._totals.get(key) or Totals()
             totals.accounts += sign
@@ -345,11 +349,13 @@ class SpaceLedger:
         return entry.id not in self._measured or self._measured[entry.id].deleted_ms != entry.deleted_ms
 
     def _shared(self, entry: EntryRecord) -> dict[int, int]:
+        """Return the bytes that a volume reads from each of its sources, which are estimated until it is measured."""
         if entry.id in self._measured:
             return self._measured[entry.id].usage.shared
         return self._estimate_shared({source for source, _ in entry.sources} - {entry.id}, entry.size)
 
     def _snapshot_need(self, entry: EntryRecord) -> Need:
+        """Return the strongest need for a volume's snapshots, by users, by the volume itself or by its clones."""
         if any(not each.hidden for each in self._tables.snapshots.get(entry.id, {}).values()):
             return Need.IN_USE
         # A volume that was rolled back reads from its own snapshot.

@@ -1,6 +1,9 @@
 """The input and output of the schedulers: a view of the cluster at one moment, and the steps to take.
 
 These are plain data structures, so that scheduling decisions can be simulated.
+
+In this module and in the schedulers, a *node* is a chunkserver or metaserver (one disk), a *server* is its machine, a
+*group* is a copyset, and a *place* identifies a pool by its kind and name.
 """
 
 from __future__ import annotations
@@ -102,7 +105,8 @@ class ChunkServerView:
     @property
     def weight(self) -> int:
         """The capacity by which replicas are distributed. Metaservers count as equal, because CPU time limits them."""
-        return (self.place[0] == BLOCK and self.capacity) or TiB
+        kind, _pool_name = self.place
+        return self.capacity if kind == BLOCK and self.capacity else TiB
 
     def size_of(self, group: CopysetView) -> int:
         """Estimate the bytes of this chunkserver's replica of a copyset from its share of the allocated chunks."""
@@ -199,15 +203,15 @@ class ClusterView:
 
     def __post_init__(self) -> None:
         if self.by_member is None or self.by_leader is None:
-            on: dict[int, list[CopysetKey]] = {}
-            led: dict[int, list[CopysetKey]] = {}
+            by_member: dict[int, list[CopysetKey]] = {}
+            by_leader: dict[int, list[CopysetKey]] = {}
             for group in self.groups.values():
                 for member in group.members:
-                    on.setdefault(member, []).append(group.key)
+                    by_member.setdefault(member, []).append(group.key)
                 if group.leader:
-                    led.setdefault(group.leader, []).append(group.key)
-            self.by_member = on
-            self.by_leader = led
+                    by_leader.setdefault(group.leader, []).append(group.key)
+            self.by_member = by_member
+            self.by_leader = by_leader
         self.load = dict.fromkeys(self.nodes, 0)
         for node, keys in self.by_member.items():
             self.load[node] = len(keys)
@@ -216,6 +220,7 @@ class ClusterView:
             self._count(step)
 
     def _count(self, step: Step) -> None:
+        """Count a step in `load`, as if it had finished, and in `copying`."""
         if step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER):
             self.copying[step.target] = self.copying.get(step.target, 0) + 1
             self._add(step.target, step.copyset, 1)
@@ -341,6 +346,7 @@ class ClusterView:
         node = self.nodes[chunkserver_id]
         if node.capacity is None or self.has_free_space(chunkserver_id, size, 1):
             return False
+        # Estimate what its other replicas will take, from their chunks if those are known.
         held = (
             size * node.chunks // chunks + size * self.copying.get(chunkserver_id, 0)
             if chunks
@@ -359,7 +365,7 @@ class ClusterView:
         used_zones = {node.zone for node in remaining_nodes}
         used_servers = {node.server for node in remaining_nodes if node.server}
         # The copyset can reach its number of zones only if each of its missing replicas gets an unused zone.
-        strict = group.zones - len(used_zones) >= group.replicas - len(remaining_nodes)
+        needs_new_zone = group.zones - len(used_zones) >= group.replicas - len(remaining_nodes)
         size = max((max(node.per_copyset, node.size_of(group)) for node in remaining_nodes), default=0)
         smallest_size = min((node.size_of(group) for node in remaining_nodes), default=0)
         failures = self.failed_attempts.get(group.key, {})
@@ -381,12 +387,16 @@ class ClusterView:
                 node=node.id,
             )
 
-        if strict and not has_unused_zone:
+        if needs_new_zone and not has_unused_zone:
             return 0
         best: TargetRank | None = None
         for _, chunkserver_id in targets.ranked:
             node = self.nodes[chunkserver_id]
-            if (strict and node.zone in used_zones) or node.id in group.members or node.id in group.stale_holders:
+            if (
+                (needs_new_zone and node.zone in used_zones)
+                or node.id in group.members
+                or node.id in group.stale_holders
+            ):
                 continue
             found = rank(node)
             if (
@@ -409,7 +419,9 @@ class ClusterView:
                 for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.stale_holders}
             ]
             ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
-            if any(other < best and not other.low_on_space and not (strict and other.zone_used) for other in ranks):
+            if any(
+                other < best and not other.low_on_space and not (needs_new_zone and other.zone_used) for other in ranks
+            ):
                 return 0
         return best.node
 

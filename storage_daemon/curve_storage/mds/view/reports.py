@@ -135,6 +135,7 @@ class ClusterMonitor:
         self.started = started
         self.servers: dict[int, ServerState] = {}
         self.leaders: dict[CopysetKey, LeaderReport] = {}
+        # The chunkservers that report a replica of each copyset, whether or not they are members.
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
         # The bytes of one replica of each copyset, as last reported by a leader.
         self.sizes: dict[CopysetKey, int] = {}
@@ -328,10 +329,10 @@ class ClusterMonitor:
         leader = self.leader(key, now)
         if leader and key in self.servers[leader].halted:
             return False
-        if not leader and not (
-            allow_handover and now - self._leaderless_since.get(key, float("-inf")) < self._limits.unhealthy_after
-        ):
-            return False
+        if not leader:
+            leaderless_seconds = now - self._leaderless_since.get(key, float("-inf"))
+            if not (allow_handover and leaderless_seconds < self._limits.unhealthy_after):
+                return False
         alive = sum(1 for m in record.members if self.online(m, now) is OnlineState.ONLINE)
         return alive > len(record.members) // 2
 

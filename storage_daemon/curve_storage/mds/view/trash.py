@@ -1,4 +1,8 @@
-"""Choose the deleted volumes to purge when space is needed."""
+"""Choose the deleted volumes to purge when space is needed.
+
+Each tenant is guaranteed a *share* of the trash, which the requests of other tenants cannot purge. The amounts come
+from the `ledger`.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,8 @@ def choose_to_purge(
     # Data counts towards the share of a tenant that would lose a volume with it, which may be the owner of a clone.
     losers = {volume: ledger.tenants_of(together) for volume, together in groups.items()}
     share = trash_share(capacity, len(set().union(*losers.values())))
+    # Each tenant's newest volumes are protected until they fill its share. The rest are candidates, which sort with
+    # those that only `tenant` would lose first, and then by age.
     protected: Counter[str] = Counter()
     candidates = []
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
@@ -47,6 +53,7 @@ def choose_to_purge(
         else:
             candidates.append((bool(others), account.deleted_ms, volume))
     chosen: set[int] = set()
+    # Volumes can be in several groups, but free their space only once.
     counted: set[int] = set()
     freed = 0
     for _, _, volume in sorted(candidates):

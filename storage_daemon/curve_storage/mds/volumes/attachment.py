@@ -358,8 +358,10 @@ class Attachments:
                 todo="Give each node a unique name. To use the volume on this machine again, run "
                 "`curve volume release` and attach it",
             )
-        own = bool(host or not entry.hosts) and 0 < entry.attach_epoch <= epoch < entry.epoch
-        return entry.epoch if own or not epoch else epoch
+        is_earlier_in_attachment = 0 < entry.attach_epoch <= epoch < entry.epoch
+        # A client that names no machine could be one that has been replaced, unless no machine is recorded at all.
+        may_continue = is_earlier_in_attachment and bool(host or not entry.hosts)
+        return entry.epoch if may_continue or not epoch else epoch
 
     async def _switch_host(self, entry: EntryRecord, host: str) -> EntryRecord:
         """Record `host` as the writing machine, and start a new epoch if another machine was writing before."""

@@ -18,6 +18,7 @@ class BrokenVolumes:
 
     def __init__(self, context: MdsContext) -> None:
         self._context = context
+        # The monotonic time and the reason of each report, by node and volume ID.
         self._reports: dict[tuple[str, int], tuple[float, str]] = {}
 
     def report(self, node: str, volume_id: int, reason: str, *, caller: str) -> None:
@@ -39,7 +40,9 @@ class BrokenVolumes:
         """Return the node, the volume ID and the reason of each valid report."""
         oldest = self._context.clock.monotonic() - REPORT_TTL
         self._reports = {
-            key: each for key, each in self._reports.items() if each[0] > oldest and self._is_attached(*key)
+            key: (reported_at, reason)
+            for key, (reported_at, reason) in self._reports.items()
+            if reported_at > oldest and self._is_attached(*key)
         }
         return [(*key, reason) for key, (_, reason) in self._reports.items()]
 

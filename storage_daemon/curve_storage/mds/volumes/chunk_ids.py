@@ -14,6 +14,8 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
 _SERIAL_UNIT = MAX_SEGMENTS * CHUNKS_PER_SEGMENT
+_SECONDS_SHIFT = 5
+"""Serial numbers keep up with the wall time at 32 a second. Snapshot numbers do so at one a second."""
 
 
 def first_chunk(serial: int, index: int) -> int:
@@ -38,7 +40,8 @@ async def reserve(context: MdsContext) -> int:
     reused.
     """
     now = int(context.clock.wall())
-    return await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0)
+    floor = now << _SECONDS_SHIFT if now < MAX_PLAUSIBLE_TIME else 0
+    return await context.state.reserve(SERIAL, batch=256, floor=floor)
 
 
 def birth_of(serial: int) -> int:
@@ -46,7 +49,7 @@ def birth_of(serial: int) -> int:
 
     `serial` is the part that the chunk IDs of those segments have in common. `reserve_for_clone` chooses it.
     """
-    return serial >> 5
+    return serial >> _SECONDS_SHIFT
 
 
 async def reserve_for_clone(context: MdsContext, sn: int) -> int:
@@ -54,4 +57,4 @@ async def reserve_for_clone(context: MdsContext, sn: int) -> int:
 
     It also encodes a snapshot number of at least `sn`, which `birth_of` extracts.
     """
-    return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << 5)
+    return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << _SECONDS_SHIFT)

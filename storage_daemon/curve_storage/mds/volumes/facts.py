@@ -107,6 +107,7 @@ class FactRecorder:
         self._locks = KeyedLocks()
         # The digest of what this term has recorded for each volume. It is empty while the outcome is unknown.
         self._recorded: dict[int, bytes] = {}
+        # The number of deleted pools at the last run. It starts at -1, so that the first run examines all volumes.
         self._deleted_pools = -1
         # The removed volumes whose facts are still in a home.
         self._removed: set[int] = set()
@@ -188,9 +189,10 @@ class FactRecorder:
         is_done = False
         silent = set[CopysetKey]()
         try:
-            is_done = await self._attempt(volume, _TIMEOUT_SECONDS, silent, trust_etcd=True) or (
-                bool(silent) and await self._attempt(volume, _TIMEOUT_SECONDS, silent)
-            )
+            is_done = await self._attempt(volume, _TIMEOUT_SECONDS, silent, trust_etcd=True)
+            if not is_done and silent:
+                # The second attempt avoids the homes that have not answered.
+                is_done = await self._attempt(volume, _TIMEOUT_SECONDS, silent)
         finally:
             if not is_done:
                 self._tables.changed_facts.add(volume)
@@ -211,15 +213,19 @@ class FactRecorder:
             home = tables.homes.get(volume, HomeRecord(volume=volume))
             digest = digest_of(facts)
             homes = tuple(key for key in home.copysets if key in tables.copysets)
-            if homes == home.copysets and digest == self._recorded.get(volume, home.digest if trust_etcd else b""):
+            recorded_digest = self._recorded.get(volume, home.digest if trust_etcd else b"")
+            if homes == home.copysets and digest == recorded_digest:
                 return True
             if not (targets := self._choose(entry, homes, silent)):
+                # No copyset is left to try, so the next attempt starts again with those that have failed.
                 silent.clear()
                 return False
             self._recorded[volume] = b""
             # A home is stored before it is used, so that the removal of the volume finds it.
-            if (homes := tuple(dict.fromkeys((*homes, *targets)))) != home.copysets:
-                await context.state.commit(home := replace(home, copysets=homes, digest=b""))
+            homes = tuple(dict.fromkeys((*homes, *targets)))
+            if homes != home.copysets:
+                home = replace(home, copysets=homes, digest=b"")
+                await context.state.commit(home)
             version = await context.state.reserve(VERSION, floor=context.next_epoch(0) * 1_000_000)
             answers = await gather_all([self._send(key, volume, version, facts, timeout) for key in targets])
             silent.update(key for key, answered in zip(targets, answers, strict=True) if not answered)

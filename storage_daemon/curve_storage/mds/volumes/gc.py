@@ -114,9 +114,8 @@ class VolumeGarbageCollector:
         state = context.monitor.servers.get(disk)
         if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
             return False
-        return state.beat.disk is DiskState.FULL or state.beat.used > state.beat.capacity * (
-            1 - trash.MIN_FREE_FRACTION
-        )
+        most_used = state.beat.capacity * (1 - trash.MIN_FREE_FRACTION)
+        return state.beat.disk is DiskState.FULL or state.beat.used > most_used
 
     def _is_available(self, key: CopysetKey) -> bool:
         context = self._context
@@ -134,6 +133,7 @@ class VolumeGarbageCollector:
             self._space.early_purges.discard(volume)
 
     async def _attempt(self, volume: int, removal: Awaitable[None]) -> int:
+        """Wait for a volume's removal. Return 1 if it succeeds, or record the error in `blocked` and return 0."""
         try:
             await removal
         except NotLeader:

@@ -558,18 +558,18 @@ class Namespace:
 
     def _reload(self, entry: EntryRecord) -> EntryRecord:
         """Reload the entry after acquiring its lock, and fail if it was removed or moved in the meantime."""
-        now = self._context.tables.entries.get(entry.id)
-        if now is None:
+        current = self._context.tables.entries.get(entry.id)
+        if current is None:
             raise NotFound(
                 "the volume or directory was removed by a concurrent request", where=f"volume {entry.id}", todo=""
             )
-        if now.parent != entry.parent:
+        if current.parent != entry.parent:
             raise FailedPrecondition(
                 "the volume or directory was moved by a concurrent request",
-                where=self._context.tables.path(now),
+                where=self._context.tables.path(current),
                 todo="Retry the request",
             )
-        return now
+        return current
 
     def _check_target_free(self, parent: EntryRecord, name: str, path: str) -> None:
         if self._child(parent, name) is not None:

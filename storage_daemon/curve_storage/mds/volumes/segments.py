@@ -72,7 +72,8 @@ class Segments:
         tables = self._context.tables
         segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
         incomplete = restore_findings.incomplete_segments(tables, entry.id)
-        if restore_findings.has_skipped(tables) if segment is None else segment.first_chunk in incomplete:
+        is_uncertain = restore_findings.has_skipped(tables) if segment is None else segment.first_chunk in incomplete
+        if is_uncertain:
             raise Unavailable(
                 f"cannot tell whether offset {offset} has data, because a restore of the metadata has skipped copysets",
                 where=tables.path(entry),
@@ -102,6 +103,8 @@ class Segments:
         entry = await self._attachments.fence(entry, timeout)
         pool, copysets = self.choose(entry)
         with self._pools.allocating_in(pool.id):
+            # The copysets learn the volume's epoch, key, snapshots and chunks before the segment is stored, because a
+            # client can write to it from then on.
             await self._fence_new(entry, sorted(set(copysets)), timeout)
             await self._facts.send_key(entry, sorted(set(copysets)), limit)
             if entry.sn:
@@ -218,7 +221,8 @@ class Segments:
             for member in healthy:
                 if member not in rooms:
                     rooms[member] = self._room(member)
-            (intact if len(healthy) == len(disks) else degraded)[key] = [rooms[member] for member in healthy]
+            group = intact if len(healthy) == len(disks) else degraded
+            group[key] = [rooms[member] for member in healthy]
         size = SEGMENT_SIZE // self._context.config.copysets_per_segment
         return copyset_weights(intact if len(intact) >= len(degraded) else intact | degraded, size), full
 
