@@ -35,7 +35,8 @@ def compare_findings(before: Sequence[Finding], after: Sequence[Finding], time: 
 
     A finding that is now reported as the effect of another one has not disappeared.
     """
-    old, new = ({(each.code, each.summary, each.subject) for each in flatten(found)} for found in (before, after))
+    old = {(each.code, each.summary, each.subject) for each in flatten(before)}
+    new = {(each.code, each.summary, each.subject) for each in flatten(after)}
     for finding in before:
         if (finding.code, finding.summary, finding.subject) not in new:
             yield Entry(time, "good", f"No longer reported: {finding.summary}", finding.subject)

@@ -29,10 +29,13 @@ class _Ring:
         self._length = length
         self._width = width
         self._values = array("f", [math.nan]) * (length * width)
+        # How many measurements each column of the newest row averages.
         self._counts = [0] * width
+        # The slots of the first and the newest row. A slot is a Unix time divided by `step`, and -1 means none.
         self._first = self._last = -1
 
     def add(self, start: float, end: float, row: Sequence[float | None]) -> None:
+        """Record values that were measured from `start` to `end`. Slots that were skipped before that stay empty."""
         first, last = int(start // self._step), int(end // self._step)
         # This is the first row, or the clock was set back.
         if self._first < 0 or last < self._last:
@@ -46,6 +49,7 @@ class _Ring:
             self._merge(row if slot >= first else [None] * self._width)
 
     def _merge(self, row: Sequence[float | None]) -> None:
+        """Average values into the newest row. A column without any measurement is NaN."""
         offset = self._last % self._length * self._width
         for column, value in enumerate(row):
             count = self._counts[column]
@@ -64,6 +68,7 @@ class _Ring:
 
 
 def _shorten(value: float) -> float | None:
+    """Return None for NaN, and otherwise only the digits that a 32-bit float really has."""
     return None if math.isnan(value) else float(f"{value:.7g}")
 
 

@@ -68,6 +68,7 @@ class ClaimRow:
     load: Load | None
 
 
+# The sort keys of the list of claims. Loads are negated to put the highest first, so 1 puts unmeasured claims last.
 _CLAIM_ORDERS: dict[str, Callable[[ClaimRow], Any]] = {
     "name": lambda row: row.name,
     "status": lambda row: (*SEVERITIES, "pending", "unknown", "in use", "unused").index(row.status),

@@ -263,6 +263,7 @@ class _Handlers:
         return web.json_response(body=msgspec.json.encode(page.load(await self._authorize(request), request.query)))
 
     async def stream_page(self, page: Page, request: web.Request) -> web.StreamResponse:
+        # Errors are raised before the stream begins, while they can still be an HTTP status. Data may yet arrive.
         with suppress(errors.Unavailable):
             page.load(await self._authorize(request), request.query)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})

@@ -86,6 +86,7 @@ class Sessions:
 
     async def identify(self, token: str, namespaces: Collection[str], address: str) -> Viewer:
         """Return the owner of a token and their access to `namespaces`, or raise Unauthenticated or Overloaded."""
+        # The cache is asked again after each wait, because another request may have checked the token meanwhile.
         if viewer := self._find_checked(token, namespaces):
             return viewer
         # Behind an Ingress, users who have signed in share their address with everyone else.

@@ -7,5 +7,8 @@
 - `report`, `catalog`: their results, and the fixed texts and thresholds of the findings.
 - `render`, `bundle`, `redaction`: terminal output and support bundles.
 
+A *claim* is a PersistentVolumeClaim or, outside Kubernetes, a volume. A *finding* is one reported problem. A *scrape*
+is the metrics of one daemon at one moment. A *tenant* is a user who may see only some namespaces.
+
 Nothing in this package depends on Linux, because `kubectl curve` runs it on the administrator's computer.
 """

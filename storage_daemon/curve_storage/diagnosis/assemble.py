@@ -60,7 +60,11 @@ def _locate_disks(state: ClusterState, nodes: set[str]) -> list[Disk]:
 
 
 def _set_backup_series(state: ClusterState, created: Mapping[int, float]) -> None:
-    """`created` has the creation times of the block volumes by ID, which the join replaces with those of the claims."""
+    """Set the series of each volume, by which its backups are recognized.
+
+    `created` has the creation times of the block volumes by ID, because `_join_claims` has replaced them with those of
+    the claims.
+    """
     filesystems = {each.name: each.created for each in state.filesystems}
     for volume in state.volumes:
         time = created.get(volume.id) if volume.id else filesystems.get(volume.filesystem)
@@ -115,7 +119,8 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
                 path = directory_path(series.labels)
                 volume = found[path] = _with_claim(replace(parent, path=path), series.labels)
                 if metric == "curve_fs_claim_used_bytes":
-                    volume.used, volume.size = int(value), int(series.values.get("curve_fs_claim_quota_bytes", 0))
+                    volume.used = int(value)
+                    volume.size = int(series.values.get("curve_fs_claim_quota_bytes", 0))
                 if (allocated := series.values.get("curve_fs_claim_allocated_bytes")) is not None:
                     volume.allocated = int(allocated)
                     volume.held = int(series.values.get("curve_fs_claim_held_bytes", 0))
@@ -163,11 +168,13 @@ def _with_unique_names(volumes: list[Volume]) -> list[Volume]:
 
 
 def _set_redundancy(state: ClusterState) -> None:
+    """Give each volume the healthy and the required number of replicas of the worst replica set that it uses."""
     wanted = {pool.id: pool.replicas for pool in state.pools}
+    # The bitmap of the replica sets that have each pair of (healthy, required) replicas.
     masks: dict[tuple[int, int], int] = {}
     for index, each in enumerate(state.replica_sets):
         key = (len(each.healthy), wanted.get(each.pool, len(each.disks)))
-        masks[key] = masks.get(key, 0) | 1 << index
+        masks[key] = masks.get(key, 0) | (1 << index)
     for volume in state.volumes:
         bits = int.from_bytes(volume.placement, "little")
         if used := [key for key, mask in masks.items() if mask & bits]:

@@ -76,7 +76,8 @@ def format_summary(code: str, names: Sequence[str]) -> str:
     if len(names) == 1 and entry.headline:
         return entry.headline[0].format(names[0])
     if len(names) > 1 and len(entry.headline) > 1:
-        *first, last = [*names[:_MAX_NAMED], f"{len(names) - _MAX_NAMED} more"] if names[_MAX_NAMED:] else names
+        omitted = len(names) - _MAX_NAMED
+        *first, last = [*names[:_MAX_NAMED], f"{omitted} more"] if omitted > 0 else names
         return entry.headline[1].format(f"{', '.join(first)} and {last}")
     return entry.summary
 

@@ -25,6 +25,7 @@ def fold(findings: Iterable[Finding]) -> list[Finding]:
     The most important comes first. Findings of the same kind are combined, so those that a tenant may not see must be
     removed beforehand.
     """
+    # An incident collects the findings of one kind and their effects. Unexplained ones of single claims stay apart.
     incidents: dict[str, _Incident] = {}
     single: list[Finding] = []
     for finding in sorted(findings, key=lambda each: _causal_order()[each.code]):
@@ -78,12 +79,14 @@ class _Group:
         self.claims: set[str] = set()
 
     def covers(self, finding: Finding) -> bool:
+        """Return whether a finding lies within this group's places or, if either has none, within its claims."""
         if finding.places and self.places:
             return all(any(_overlap(place, own) for own in self.places) for place in finding.places)
         # A kind that has no effect on the I/O of claims does not list them.
         return entries()[self.findings[0].code].effect == "none" or self.claims.issuperset(finding.claims)
 
     def combine(self) -> Finding:
+        """Return one finding that has the names, evidence, claims and places of all."""
         first = self.findings[0]
         names = list(dict.fromkeys(name for each in self.findings for name in each.names))
         evidence = list(dict.fromkeys(each.evidence for each in self.findings if each.evidence))

@@ -1,4 +1,8 @@
-"""Explain why one claim is stuck or slow, by ranking the findings that affect it."""
+"""Explain why one claim is stuck or slow, by ranking the findings that affect it.
+
+The result has a verdict, the findings that cause it, and the *chain*: the components that the claim needs, in order.
+Each component is a *link* with a health of its own.
+"""
 
 from __future__ import annotations
 

@@ -77,7 +77,9 @@ def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
 
 
 def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: ReplicaSet) -> bool:
+    """Return whether `disk` can take the replica of `source` in a copyset whose other members are `members`."""
     if (disk.kind, disk.pool) != (source.kind, source.pool) or disk in members:
         return False
     zones = {member.zone for member in members}
+    # A zone may be used twice only if the copyset lacks more replicas than zones.
     return disk.zone not in zones or replica_set.zones - len(zones) < len(replica_set.disks) - len(members)

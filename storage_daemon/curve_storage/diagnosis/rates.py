@@ -63,10 +63,12 @@ class _Meter:
 
     def __init__(self) -> None:
         self.load = Load()
-        self.hits = self.misses = 0.0
+        self.hits = 0.0
+        self.misses = 0.0
         self._sums: dict[str, float] = defaultdict(float)
 
     def add(self, operation: str, rates: Mapping[str, float], histogram: str, transferred: str) -> None:
+        """Add the rates of one series. `histogram` names its metric of latencies, and `transferred` that of bytes."""
         load = self.load
         count = rates.get(f"{histogram}_count", 0.0)
         load.iops += count
@@ -89,6 +91,7 @@ class _Meter:
             self.load.operations[operation] = self.load.operations.get(operation, 0.0) + rate
 
     def finish(self) -> Load:
+        """Return the load, with the latencies and the cache hit ratio that follow from what was added."""
         load = self.load
         if load.iops:
             load.latency = load.queue_depth / load.iops
@@ -96,7 +99,8 @@ class _Meter:
             for name, rate in self._sums.items():
                 if bound := name.partition(":")[2]:
                     buckets[float(bound)] += rate
-            load.p50, load.p99 = self._quantile(buckets, 0.5), self._quantile(buckets, 0.99)
+            load.p50 = self._quantile(buckets, 0.5)
+            load.p99 = self._quantile(buckets, 0.99)
         if self.hits or self.misses:
             load.cache_hit_ratio = self.hits / (self.hits + self.misses)
         return load
@@ -126,6 +130,7 @@ def measure(before: ClusterState, after: ClusterState) -> Rates:
     def meters(metric: str) -> Iterator[tuple[_Meter, str, dict[str, float]]]:
         """Yield the operation and the rates of each series, once for every load to which it contributes."""
         for target, labels, rates in changes(before, after, metric):
+            # A quota directory adds only to its own load, because the series of its mount include its requests.
             if "volume" in labels:
                 found = [total, nodes[target.node], paths[path_of.get(labels["volume"], "?")]]
             elif "directory" in labels:
@@ -138,6 +143,7 @@ def measure(before: ClusterState, after: ClusterState) -> Rates:
     for prefix in ("curve_volume", "curve_fs", "curve_fs_claim"):
         for meter, operation, rates in meters(f"{prefix}_request_seconds_count"):
             meter.add(operation, rates, f"{prefix}_request_seconds", f"{prefix}_bytes_total")
+        # A series has all metrics with the same labels, so the one with the errors also has these others.
         for meter, _, rates in meters(f"{prefix}_errors_total"):
             meter.load.errors += rates.get(f"{prefix}_errors_total", 0.0)
             meter.load.throttled += rates.get("curve_volume_throttled_seconds_total", 0.0)

@@ -15,6 +15,7 @@ from curve_storage.diagnosis.samples import Series
 
 REDACTED = "REDACTED"
 
+# The endings of names whose values are secret, including the abbreviations "ak" and "sk" of S3 keys.
 _NAME = (
     r"(?:password|passwd|secret|token|credentials?|signature|authorization|"
     r"(?:access|secret|private|api)[_-]?key(?:[_-]?id)?|\b[as]k)"
@@ -24,13 +25,13 @@ _SENSITIVE_TEXT = [
     re.compile(pattern, re.DOTALL)
     for pattern in (
         # The first group of each pattern is kept.
-        r"()-----BEGIN [A-Z ]+-----.*?(?:-----END [A-Z ]+-----|\Z)",
-        r"()\beyJ[\w.-]{8,}",
-        r"()\b(?:AKIA|ASIA)[A-Z0-9]{16}\b",
-        r"(://)[^/\s@]+(?=@)",
-        r"\b(Bearer |Basic )[\w.~+/=-]+",
-        rf"""(?i)({_NAME}\\?["']? ?[=:>] ?\\?["'])[^"'\n]+""",
-        rf"""(?i)({_NAME} ?[=:>] ?)[^\s"'\\&<]+""",
+        r"()-----BEGIN [A-Z ]+-----.*?(?:-----END [A-Z ]+-----|\Z)",  # A PEM block, even a truncated one.
+        r"()\beyJ[\w.-]{8,}",  # A JSON Web Token.
+        r"()\b(?:AKIA|ASIA)[A-Z0-9]{16}\b",  # An AWS access key ID.
+        r"(://)[^/\s@]+(?=@)",  # The user and password in a URL.
+        r"\b(Bearer |Basic )[\w.~+/=-]+",  # The value of an Authorization header.
+        rf"""(?i)({_NAME}\\?["']? ?[=:>] ?\\?["'])[^"'\n]+""",  # A quoted value after a sensitive name.
+        rf"""(?i)({_NAME} ?[=:>] ?)[^\s"'\\&<]+""",  # The same without quotes.
     )
 ]
 
@@ -40,6 +41,7 @@ def redact_text(text: str, credentials: Iterable[str] = ()) -> str:
     # All searches use the original text, because one replacement could destroy the words that another looks for.
     spans = [(match.end(1), match.end()) for pattern in _SENSITIVE_TEXT for match in pattern.finditer(text)]
     spans += [match.span() for each in credentials for match in re.finditer(re.escape(each), text)]
+    # Keep the text between the spans. Spans that overlap are replaced as one.
     kept = []
     position = 0
     for start, end in sorted(spans):

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 _LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 _ESCAPE = re.compile(r"\\(.)")
+# The label `le` of a histogram's bucket, at the start of the labels or after a comma.
 _BOUND = re.compile(r'(?<![^,])le="([^"]*)",?')
 
 
@@ -44,6 +45,7 @@ class Scrape(Struct, kw_only=True):
 
 def parse(text: str) -> list[Series]:
     """Parse the finite values of Curve's own metrics in Prometheus's text format. Raise ValueError if it is invalid."""
+    # The values by the text of their labels, which is then parsed only once for each series.
     groups: dict[str, dict[str, float]] = {}
     for line in text.split("\n"):
         if not line.startswith("curve_"):

@@ -1,7 +1,8 @@
 """The rules with which a replication keeps nodes away from its standby volumes.
 
 A standby volume is attached to a `ReplicationHolder`. Only a request that names that holder can take the volume over,
-release it, roll it back or take a snapshot of it, because it may contain half of a point.
+release it, roll it back or take a snapshot of it, because it may contain only part of a *point*, which is a
+snapshot of all volumes of the replication at one instant.
 """
 
 from __future__ import annotations

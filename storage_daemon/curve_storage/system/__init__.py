@@ -2,7 +2,9 @@
 
 - `allocator`: settings of the memory allocator.
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
+- `buffers`: a pool of large, page-aligned buffers.
 - `headroom`: the space that Curve leaves free on a node's own disk.
+- `http_options`: the settings of an aiohttp server that anyone can reach.
 - `imports`: hides an optional dependency from a library.
 - `collector_pauses`: short pauses of the garbage collector in a process with large tables.
 - `kernel`: the features of a kernel release.

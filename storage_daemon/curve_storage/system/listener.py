@@ -31,6 +31,13 @@ Serve = Callable[[socket.socket, str], Awaitable[None]]
 
 @dataclass(eq=False)
 class _Connection:
+    """An accepted connection.
+
+    Attributes:
+        client: For whom it counts: the peer's address, or the name that `Listener.assign` has given it.
+        started: Whether `serve` has taken over the socket. Until then, the listener must close it.
+    """
+
     peer: tuple[str, int]
     client: str
     task: asyncio.Task[None] | None = None
@@ -121,6 +128,7 @@ class Listener:
             accepted.close()
 
     def _evict(self) -> None:
+        """Close the oldest connection of the client that has the most."""
         if self._by_client:
             most = max(self._by_client.values(), key=len)
             oldest = next(iter(most))

@@ -18,6 +18,7 @@ def wait_for_native_threads() -> None:
     """
     deadline = time.monotonic() + _TIMEOUT
     while time.monotonic() < deadline:
+        # Frames exist for every thread that runs Python code, but `threading` does not list native ones.
         if sys._current_frames().keys() <= {thread.ident for thread in threading.enumerate()}:
             return
         time.sleep(0.001)

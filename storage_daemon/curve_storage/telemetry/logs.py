@@ -141,6 +141,7 @@ def configure(level: str = "info", component: str = "", node: str = "", stream: 
     for old in list(root.handlers):
         root.removeHandler(old)
     root.addHandler(handler)
+    # Libraries log only warnings and errors, except that the level debug also shows their informational lines.
     root.setLevel(max(number, logging.WARNING) if number > logging.DEBUG else logging.INFO)
 
 

@@ -77,6 +77,7 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
 
 
 def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    # A stall counts as lasting if the earlier state had it too, or if a request has been waiting for long.
     lasting = _find_conditions(before)
     names = state.names_by_id()
     for scrape, series, age in state.select("curve_volume_oldest_request_seconds"):
