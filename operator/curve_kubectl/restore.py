@@ -159,6 +159,7 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     """
     classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
+    # For each namespace, a backup other than the chosen one from which an earlier command has restored a block PVC.
     earlier: dict[str, ClaimBackup] = {}
     for each in restores:
         if claim := claims[each.namespace].get(each.backup.name):
@@ -275,6 +276,10 @@ def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
 
 
 def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None, messages: Mapping[str, str]) -> None:
+    """Update a pending restore from its PVC, and choose a node if the PVC waits for one.
+
+    `messages` has a provisioning event for each PVC UID.
+    """
     if claim is None or not restore.is_source_of(claim):
         restore.fail("it was deleted in the meantime")
         return
@@ -344,6 +349,7 @@ def find_drivers(pods: Sequence[PodTemplate]) -> dict[str, bool]:
     """Return the names of the CSI drivers that these pods serve, and whether each is the file system driver."""
     drivers = {}
     for container in (each for pod in pods for each in pod.spec.containers):
+        # Split each --name=value into its name and its value.
         arguments = dict(each.partition("=")[::2] for each in container.args)
         if "--driver-name" in arguments:
             drivers[arguments["--driver-name"]] = arguments.get("--kind") == "fs"

@@ -49,6 +49,7 @@ def message_to_dict(message: Message) -> dict[str, Any]:
         value = getattr(message, field.name)
         name = field.name
         out = _value(field, value)
+        # A field such as `created_ms` is a point in time and becomes `created`. `stall_ms` is a duration.
         if name.endswith("_ms") and name != "stall_ms":
             name = name.removesuffix("_ms")
             out = format_timestamp(int(value))
@@ -80,6 +81,7 @@ def enum_name(enum: EnumDescriptor, number: int) -> str:
     known = enum.values_by_number.get(number)
     if known is None:
         return str(number)
+    # The values of the enum DiskState begin with "DISK_STATE_".
     prefix = "".join(f"_{c}" if c.isupper() else c.upper() for c in enum.name).lstrip("_") + "_"
     return str(known.name).removeprefix(prefix).lower()
 

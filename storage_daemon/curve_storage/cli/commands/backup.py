@@ -135,6 +135,7 @@ def create(
         made = []
         async with connect_service(config) as client:
             listed = await client.list_backups(name=settings.name)
+            # The service answers a repeated request with the old backup, which the user could mistake for a new one.
             finished = {each.id for each in listed if each.state == pb.STATE_DONE}
             for request in requests:
                 request.MergeFrom(settings)
@@ -158,6 +159,7 @@ def create(
 
 
 def _is_filesystem_snapshot(source: str) -> bool:
+    """Return whether `source` is FILESYSTEM@SNAPSHOT, and not a snapshot of a volume or of one directory."""
     path = source.rpartition("@")[0]
     return bool(path) and "/" not in path and not path.isdecimal()
 
@@ -218,6 +220,7 @@ def list_backups(
         for backup in backups:
             if not backup.name:
                 say(f"warning: a newer backup may be unreadable: {to_exception(backup.error)}", err=True)
+        # The dict keeps the last finished backup of each volume, which is the newest.
         backups = list({each.volume_path: each for each in backups if each.state == pb.STATE_DONE}.values())
     _show_list(list(map(message_to_dict, backups)), BACKUP_COLUMNS, output, "There are no backups.")
 

@@ -47,6 +47,7 @@ async def _wait_until_independent(client: MdsClient, volume: mds_pb2.Volume) -> 
 async def _copy(
     config: Path | None, client: MdsClient, source: snapshots_pb2.SnapshotRef, wanted: mds_pb2.CreateVolumeRequest
 ) -> mds_pb2.Volume:
+    """Make a full copy through the snapshotclone service, by default in the source's pool, and return the volume."""
     volume = source.volume
     sn = 0
     if source.name:

@@ -193,6 +193,7 @@ def create(
 
 
 async def _stored_options(cluster: Cluster, name: str) -> dict[str, str]:
+    """Return the store options that the MDS has for a file system, including its credentials."""
     return dict((await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))).store_options)
 
 
@@ -233,6 +234,7 @@ def set_store(
 
 
 def _refuse_unless_empty(used: QuotaUsage, where: str) -> None:
+    # The count includes the top directory itself.
     if used.files > 1:
         raise FailedPrecondition(
             f"nothing was deleted, because it holds {used.files - 1} files and directories ({size(used.bytes)})",

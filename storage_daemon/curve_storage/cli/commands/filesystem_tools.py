@@ -115,6 +115,7 @@ def import_(
                 sources = [stores.client(store_id) for store_id in stores.table.active]
             for each in objects or ():
                 location, _, prefix = each.rstrip("/").rpartition("/")
+                # For a directory just below the root, the split leaves an empty location, which stands for "/".
                 sources.append(open_store(location or "/" * each.startswith("/"), prefix, options(each)))
             given = options(store)
             with stored_options_only():

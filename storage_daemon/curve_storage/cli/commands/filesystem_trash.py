@@ -165,6 +165,7 @@ def disable(name: NameArgument, yes: YesOption = False, config: ConfigOption = N
 
 
 async def _set_retention(cluster: Cluster, name: str, seconds: int, confirmed: bool) -> None:
+    """Set how long deleted files are kept (0 disables the trash). Refuse to purge any unless `confirmed`."""
     async with admin_access(cluster, name) as (_, metadata):
         if seconds < (await metadata.query(ROOT_INO, ListTrash())).retention_seconds:
             files = [each for each in await trash.list_items(metadata) if not each.entry.is_quota_dir]

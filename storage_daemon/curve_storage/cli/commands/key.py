@@ -83,6 +83,7 @@ async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]
 
 
 def _state(row: dict[str, Any], *, is_certain: bool) -> str:
+    """Return the STATE column of a key. `is_certain` says whether all uses of keys could be counted."""
     if not row["key"]:
         return ""
     if row["missing"]:

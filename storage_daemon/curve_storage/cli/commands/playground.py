@@ -160,6 +160,7 @@ def shell_setup(directory: Path, environ: Mapping[str, str]) -> list[str]:
     commands = []
     if overriding := [name for name in (CONFIG_VARIABLE, "CURVE_VOLUMEHOST") if environ.get(name)]:
         commands.append(f"unset {' '.join(overriding)}")
+    # The system's client configuration takes precedence over the playground's unless the variable is set.
     hidden = SYSTEM_CONFIG.exists() and not environ.get(PLAYGROUND_VARIABLE)
     if hidden or directory != playground_directory(environ).absolute():
         commands.append(f"export {PLAYGROUND_VARIABLE}={shlex.quote(str(directory))}")

@@ -86,6 +86,8 @@ async def _wait(
 async def _change_role(
     client: BackupClient, name: str, role: pb.Role.ValueType, timeout: float, *, force: bool
 ) -> pb.Replication:
+    """Ask for this site to take `role`, and wait until it has."""
+
     def is_done(now: pb.Replication) -> bool:
         # A primary serves its applications even while it cannot reach the store.
         return now.role == role and (role == pb.ROLE_PRIMARY or now.phase not in (pb.PHASE_DEMOTING, pb.PHASE_FAILING))

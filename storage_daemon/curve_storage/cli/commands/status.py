@@ -66,6 +66,7 @@ def status(
 
 
 async def _fetch(config: ClientConfig, timeout: float, wait: float = 0.0) -> dict[str, Any]:
+    """Return the status, polling for up to `wait` seconds until it is healthy. `timeout` limits each call."""
     deadline = time.monotonic() + wait
     async with connect_mds(config, timeout) as client:
         while True:

@@ -228,6 +228,7 @@ def abandon_pool(
     if not yes:
         lost = f"{len(found.volumes)} volume(s) and {found.snapshots} snapshot(s)"
         confirm(f"Permanently delete the pool with {lost}, even if its disk returns?")
+    # The ID ensures that this abandons the pool that the user has seen, not a newer one of the same name.
     call(pool_id=found.pool_id)
     say(f"pool {name} abandoned")
 

@@ -41,6 +41,11 @@ def _source(term: LeaderTerm, ref: pb.SnapshotRef) -> tuple[int, int]:
 
 
 def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int] | None = None) -> pb.Snapshot:
+    """Return the message for a snapshot.
+
+    `layers` has the bytes of the volume's layers, by the snapshot number at their birth. With it, `written_after` is
+    the data written between this snapshot and the next one.
+    """
     tables = term.context.tables
     entry = tables.entries[snapshot.volume]
     following = min((sn for sn in tables.snapshots.get(entry.id, ()) if sn > snapshot.sn), default=math.inf)

@@ -262,6 +262,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         _restrict_server(await self._confirmed_term(context), "", request.volume_id)
         await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
+        # The ID of a session that can write begins with "w.".
         if request.session.startswith("w."):
             await self._run(context, lambda term: term.facts.try_to_record(request.volume_id))
         return pb.Empty()
