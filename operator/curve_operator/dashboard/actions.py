@@ -23,7 +23,6 @@ from curve_storage.dashboard.local import CommandActions
 from curve_storage.diagnosis.kube import BACKUP, Claim, Kubernetes
 from curve_storage.diagnosis.model import ClusterState, Volume
 from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
-from curve_storage.rpc import audit
 from curve_storage.telemetry import logs
 from curve_storage.units import format_quantity
 
@@ -59,8 +58,7 @@ class KubernetesActions:
         for permission in change.permissions:
             await self._access.require(user, permission)
         subject = await self._read_subject(_find_claim(action, state))
-        with audit.claim_user(user.name):
-            await change.make(user)
+        await change.make(user)
         _log.info("carried out a user's action", user=user.name, command=change.command)
         publisher = StatusPublisher(self._kube, socket.gethostname(), lambda: True, time.time)
         message = f"{user.name} used the dashboard for: {change.command}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import shlex
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import FailedPrecondition, Unauthenticated
+from curve_storage.rpc.caller_identity import CLAIMED_USER_VARIABLE
 from curve_storage.units import format_quantity
 from curve_storage.untrusted import operand
 
@@ -47,7 +49,10 @@ class CommandActions:
     async def run(self, user: User, action: Action, state: ClusterState) -> None:
         command = [sys.executable, "-m", "curve_storage.cli.main", *_arguments(action, state), *self._options]
         process = await asyncio.create_subprocess_exec(
-            *command, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
+            *command,
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
+            env={**os.environ, CLAIMED_USER_VARIABLE: user.name},
         )
         _, output = await process.communicate()
         if process.returncode:

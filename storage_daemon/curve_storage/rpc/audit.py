@@ -8,10 +8,10 @@ neither fill the disk nor hide the lines of another.
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import time
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextvars import ContextVar
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -75,24 +75,16 @@ _HIDDEN: Final = "(hidden)"
 _NO_ROLE: Final = "no role"
 
 _log = logs.get(logs.AUDIT_SOURCE)
-_claimed_user: ContextVar[str] = ContextVar("claimed_user", default="")
 _served_origin: ContextVar[_Origin | None] = ContextVar("served_origin", default=None)
 """The origin of the call that is being served."""
 
 
-@contextmanager
-def claim_user(name: str) -> Iterator[None]:
-    """Name a person in the calls that are made inside the `with` block, for the audit log of their server."""
-    token = _claimed_user.set(name)
-    try:
-        yield
-    finally:
-        _claimed_user.reset(token)
-
-
 def client_metadata() -> Metadata:
-    """Return the metadata that carries the name given to `claim_user`, if there is one."""
-    name = _claimed_user.get()
+    """Return the metadata that names the person for whom this process acts, if its environment says so."""
+    return _user_metadata(os.environ.get(caller_identity.CLAIMED_USER_VARIABLE, ""))
+
+
+def _user_metadata(name: str) -> Metadata:
     # The values of gRPC metadata must be printable ASCII.
     return ((USER_KEY, quote(name[:_MAX_TEXT_LENGTH], errors="replace")),) if name else ()
 
@@ -102,8 +94,7 @@ def relay_metadata() -> Metadata:
     origin = _served_origin.get()
     if origin is None:
         return ()
-    with claim_user(origin.claimed_user):
-        return ((ADDRESS_KEY, origin.address), *client_metadata())
+    return ((ADDRESS_KEY, origin.address), *_user_metadata(origin.claimed_user))
 
 
 class _Origin(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
@@ -13,7 +14,10 @@ import pytest
 
 from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
+from curve_storage.dashboard.backend import Action, ActionKind, User
+from curve_storage.dashboard.local import CommandActions
 from curve_storage.diagnosis.collect import collect_state
+from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
 from curve_storage.mds.api.authorization import RULES
 from curve_storage.model.feature_level import LEVEL
@@ -100,6 +104,20 @@ async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources
     await storage.stop()
     await filesystems(clients)
     await change_of_certificate(trio, certificates, tmp_path / "node")
+
+
+async def test_audit_log_names_the_user_of_a_dashboard_action(
+    trio: Any, client: MdsClient, certificates: dict[str, TlsFiles], tmp_path: Path
+) -> None:
+    config = tmp_path / "client.yaml"
+    config.write_text(json.dumps({"mds": trio.addresses, "tls": certificates["admin"].model_dump(mode="json")}))
+    action = Action(kind=ActionKind.EXPAND, target="/absent", numbers={"size": GiB})
+    with pytest.raises(CurveError, match="absent"):
+        await CommandActions(config).run(User(name="alice"), action, ClusterState(time=0))
+    lines = [line for member in trio.members for line in member.log.read_text().splitlines()]
+    (line,) = (json.loads(each) for each in lines if '"source": "audit"' in each and "alice" in each)
+    assert line["method"].endswith("/ExtendVolume") and line["request"]["volume"] == {"path": "/absent"}
+    assert (line["caller"], line["claimed_user"]) == ("curve:administrator", "alice")
 
 
 async def refusal(call: Any) -> type[CurveError] | None:

@@ -63,6 +63,7 @@ def test_generated_files_are_current() -> None:
 def test_config_keys_do_not_collide_with_other_environment_variables() -> None:
     """`CURVE_<KEY>` overrides a key: a setting named `cache` would pick up the Makefile's `CURVE_CACHE`."""
     others = ("CURVE_PLAYGROUND", "CURVE_CACHE", "CURVE_ETCD", "CURVE_IMAGE", "CURVE_VOLUMEHOST", "CURVE_CLIENT_CONFIG")
+    others += ("CURVE_CLAIMED_USER",)
     for title, _, model, _ in generator().FILES:
         assert not [name for name in others if config._is_scalar(model, name.removeprefix("CURVE_").lower())], title
 

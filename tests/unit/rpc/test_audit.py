@@ -29,6 +29,8 @@ from curve_storage.proto import (
     snapshots_pb2,
 )
 from curve_storage.rpc import audit
+from curve_storage.rpc.caller_identity import CLAIMED_USER_VARIABLE
+from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
@@ -63,6 +65,7 @@ class Cluster:
         self.replies: dict[str, Any] = {}
         """The reply or error of each method. The default is an empty reply."""
         self.clients: dict[str, MdsClient] = {}
+        self.tls: dict[str, TlsFiles] = {}
         self.leader = ""
         self.standby = ""
 
@@ -108,6 +111,7 @@ async def cluster(tmp_path: Path, output: io.StringIO) -> AsyncIterator[Cluster]
         tls[name].cert.write_bytes(pair.cert)
         tls[name].key.write_bytes(pair.key)
     made = Cluster(output)
+    made.tls = tls
     leader, standby = (
         create_server(
             interceptors=[audit.AuditInterceptor(lambda: made.now), AuthorizationInterceptor(require_role=True)]
@@ -135,9 +139,9 @@ def deletion(path: str) -> mds_pb2.DeleteVolumeRequest:
     return mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path=path), force=True)
 
 
-async def test_change_is_logged_with_its_caller_and_request(cluster: Cluster) -> None:
-    with audit.claim_user("zoë\n"):
-        await cluster.clients["admin"].namespace.DeleteVolume(deletion("/db"))
+async def test_change_is_logged_with_its_caller_and_request(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(CLAIMED_USER_VARIABLE, "zoë\n")
+    await cluster.clients["admin"].namespace.DeleteVolume(deletion("/db"))
     (line,) = cluster.lines
     assert line.pop("address").startswith("127.0.0.1:")
     assert line == {
@@ -240,8 +244,8 @@ async def test_repeated_release_of_one_key_does_not_hide_that_of_another(cluster
 async def test_relayed_call_is_logged_once_with_its_original_caller(cluster: Cluster) -> None:
     cluster.replies[OPEN] = mds_pb2.OpenVolumeReply(data_key=b"key")
     request = mds_pb2.RelayRequest(method=OPEN).SerializeToString()
-    with audit.claim_user("alice"):
-        await cluster.clients["a"].call_instance(cluster.standby, RELAY, request, 30)
+    async with tcp_channel(cluster.standby, read_credentials(cluster.tls["a"])) as channel:
+        await channel.unary_unary(RELAY)(request, metadata=[(audit.USER_KEY, "alice")], timeout=30)
     (line,) = cluster.lines
     assert (line["certificate"], line["relayed_for"], line["claimed_user"]) == ("mds", "curve:node:a", "alice")
     assert line["relayed_from"].startswith("127.0.0.1:") and line["relayed_from"] != line["address"]
