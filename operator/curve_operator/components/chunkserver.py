@@ -258,7 +258,7 @@ def _disks(
             pool=directory.pool or DEFAULT_POOL,
         )
     paths = sorted(item.path for item in found.values() if not item.device)
-    for shorter, longer in itertools.pairwise(paths):
+    for shorter, longer in itertools.combinations(paths, 2):
         if longer.startswith(shorter + "/"):
             reader.problems.append(f"{section}.directories: {longer} is inside {shorter}: use separate directories")
     return tuple(found.values())

@@ -103,6 +103,7 @@ def test_listed_nodes_have_their_own_disks() -> None:
         ({"storage": {"directories": [{"path": "/"}]}}, "is a system directory"),
         ({"storage": {"directories": [{"path": "/a"}, {"path": "/a/"}]}}, "listed twice"),
         ({"storage": {"directories": [{"path": "/a"}, {"path": "/a/b"}]}}, "is inside"),
+        ({"storage": {"directories": [{"path": "/a"}, {"path": "/a-b"}, {"path": "/a/c"}]}}, "is inside"),
         ({"storage": {"devices": [{"name": "/data/x"}]}}, "not under /dev"),
         ({"storage": {"devices": [{"name": "vdb"}, {"name": "/dev/vdb"}]}}, "listed twice"),
         ({"storage": {"pools": [{"name": "default", "replicas": 2, "zones": 3}]}}, "exceeds replicas"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -333,3 +334,11 @@ def test_status_says_when_the_minimum_age_keeps_more_than_the_schedule_asks_for(
     site.run(3)
     assert site.status["phase"] == "Active"
     assert site.status["message"].startswith("3 more VolumeSnapshots") and "7 days" in site.status["message"]
+
+
+@pytest.mark.parametrize(
+    ("handle", "is_block"),
+    [("1.c0ffee.default.1a", True), ("1.c0ffee.local@node-1.1a", True), ("1.c0ffee/shared/pvc-1", False)],
+)
+def test_block_volumes_are_recognized_in_every_kind_of_pool(handle: str, is_block: bool) -> None:
+    assert reconcile._is_block(SimpleNamespace(handle=handle)) is is_block

@@ -53,7 +53,8 @@ ANNOTATION_MINIMUM_DAYS = f"{names.GROUP}/minimum-days"
 """On a VolumeSnapshotClass, which tenants cannot change, the age before which schedules delete no ready snapshot."""
 DEFAULT_MINIMUM_DAYS = 7
 """The minimum age in a class that lets schedules delete retained data."""
-_BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+")
+_BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w@-]+\.[0-9a-f]+")
+"""The CSI ID of a block volume: version, cluster, pool and number. The pool of a local volume is POOL@NODE."""
 _MAX_SELECTOR_BYTES = 8192
 _BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
 """The sidecar deletes a content only if it has this annotation, which is missing if finalizers were removed by hand."""
