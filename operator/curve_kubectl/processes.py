@@ -61,7 +61,7 @@ def _run(options: Sequence[str], arguments: Sequence[str], stdin: str = "", time
         try:
             output, error_output = process.communicate(stdin.encode(), timeout)
         except subprocess.TimeoutExpired:
-            raise DeadlineExceeded(f"kubectl has not finished within {timeout:g} seconds", where=where) from None
+            raise DeadlineExceeded(f"it has not finished within {timeout:g} seconds", where=where) from None
         finally:
             process.kill()
     if process.returncode:

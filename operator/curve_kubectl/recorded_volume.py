@@ -15,6 +15,7 @@ import msgspec
 
 from curve_kube.objects.meta import Manifest
 from curve_storage.errors import FailedPrecondition
+from curve_storage.untrusted import shell_word
 
 _HANDLE = re.compile(r"1\.[\w@-]+\.[\w@-]+\.(?P<number>[0-9a-f]{1,16})", re.ASCII)
 """The ID of a block volume, as `curve_csi.block.volume_id` defines it."""
@@ -59,7 +60,7 @@ def parse(recorded: Manifest, volume: int, block_drivers: Collection[str]) -> Re
         return FailedPrecondition(
             f"cannot restore the PersistentVolume of volume {volume}: its record {reason}",
             todo="Find out from the audit log who changed the volume's labels. To get its data, run `kubectl curve "
-            f"volume recover {volume}` and create the PersistentVolume yourself",
+            f"volume recover {shell_word(volume)}` and create the PersistentVolume yourself",
         )
 
     try:

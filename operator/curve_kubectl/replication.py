@@ -30,6 +30,7 @@ from curve_storage.cli.terminal import say
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.telemetry.claims import NOT_PRIMARY
+from curve_storage.untrusted import shell_word
 
 app = typer.Typer(help="Fail over to a standby site and back, and test that with drills.", no_args_is_help=True)
 
@@ -304,7 +305,7 @@ def drill(
     user = operation.ensure_namespace(to)
     status, _ = operation.request("Drill", namespace=to)
     operation.bind_claims(user, next((each.time for each in status.drills if each.namespace == to), None))
-    say(f"To end the drill, run: kubectl delete namespace {to}")
+    say(f"To end the drill, run: kubectl delete namespace {shell_word(to)}")
 
 
 @app.command()

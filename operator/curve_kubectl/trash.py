@@ -25,7 +25,7 @@ from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, 
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
-from curve_storage.untrusted import operand
+from curve_storage.untrusted import operand, shell_word
 
 app = typer.Typer(help="List and restore deleted block PVCs.", no_args_is_help=True)
 
@@ -120,7 +120,7 @@ def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: st
     if not matching:
         raise NotFound(
             f"cannot restore {target}: the trash has no such block PVC of the namespace {user.namespace}",
-            todo=f"See what can be restored: kubectl curve trash list -n {user.namespace}",
+            todo=f"See what can be restored: kubectl curve trash list -n {shell_word(user.namespace)}",
         )
     claim = matching[-1]
     if kind == "pvc" and _is_namespace_newer(user, claim):

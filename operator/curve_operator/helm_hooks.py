@@ -18,6 +18,7 @@ from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.kube.connection import connect
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
+from curve_storage.untrusted import shell_word
 
 HELM_FIELD_MANAGER = "helm"
 """The field manager of the CRDs. With another one, a later `helm install` would fail with a conflict."""
@@ -48,8 +49,8 @@ def check_unused(cluster: CurveCluster) -> None:
     if volumes or filesystems:
         raise FailedPrecondition(
             f"cannot delete CurveCluster {name}: it has {volumes} volume(s) and {filesystems} file system(s) in use",
-            todo=f"Delete their PVCs first, or lose them: kubectl annotate curvecluster {name} "
-            f"-n {cluster.namespace} {names.ANNOTATION_CONFIRM}={name}",
+            todo=f"Delete their PVCs first, or lose them: kubectl annotate curvecluster {shell_word(name)} "
+            f"-n {shell_word(cluster.namespace)} {names.ANNOTATION_CONFIRM}={shell_word(name)}",
         )
 
 

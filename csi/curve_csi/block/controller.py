@@ -40,6 +40,7 @@ from curve_storage.model import volume_properties
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name, split_pool_name
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc import holder_messages
+from curve_storage.untrusted import shell_word
 
 EPOCH = "epoch"
 PATH = "path"
@@ -213,7 +214,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                     error.what,
                     where=volume.path,
                     todo="Wait until its pods on that node have terminated, or the node is declared lost. If it "
-                    f"was attached manually, run `curve volume release {volume.path}`",
+                    f"was attached manually, run `curve volume release {shell_word(volume.path)}`",
                 ) from error
         return csi.ControllerPublishVolumeResponse(
             publish_context={

@@ -34,6 +34,7 @@ from curve_kube.replication import AWAITS_DATA, ClaimState, ClaimStatus, SharedS
 from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.telemetry.claims import MANIFEST_LABEL, NOT_PRIMARY
+from curve_storage.untrusted import shell_word
 
 _CLAIMS = TypeAdapter(list[ClaimStatus])
 _OPT_OUT = f"annotate it with {AWAITS_DATA}=false"
@@ -164,7 +165,7 @@ def choose_source(
                 )
             raise FailedPrecondition(
                 f"the PVC waits for its replicated data, because {NOT_PRIMARY} {replication}",
-                todo=f"It is bound after `kubectl curve replication promote {replication}`",
+                todo=f"It is bound after `kubectl curve replication promote {shell_word(replication)}`",
             )
         if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
             return entry, drill is not None

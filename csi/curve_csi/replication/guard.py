@@ -30,6 +30,7 @@ from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Un
 from curve_storage.fs.admin import quotas
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import NOT_PRIMARY, claim_of
+from curve_storage.untrusted import shell_word
 
 
 class Guard:
@@ -179,7 +180,7 @@ class BlockGuard(Guard):
             if name := await self._find_standby(request.volume_id):
                 raise FailedPrecondition(
                     f"cannot attach the volume: {NOT_PRIMARY} {name}",
-                    todo=f"The pod starts after `kubectl curve replication promote {name}`",
+                    todo=f"The pod starts after `kubectl curve replication promote {shell_word(name)}`",
                 ) from error
             raise
 

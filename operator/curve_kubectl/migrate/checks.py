@@ -21,6 +21,7 @@ from curve_kubectl.migrate.state import (
 from curve_operator import names
 from curve_operator.inventory import parse_bytes
 from curve_storage.errors import FailedPrecondition, InUse, InvalidArgument, NotFound, ResourceExhausted
+from curve_storage.untrusted import shell_word
 
 
 def find_users(request: Request, observed: Observed) -> list[str]:
@@ -44,7 +45,7 @@ def find_source(request: Request, observed: Observed) -> tuple[PersistentVolumeC
         raise FailedPrecondition(
             f"cannot continue the migration, because something has removed its record from pv/{volume.name}",
             todo="Suspend the tool that manages the PersistentVolume. Then give the volume back to the PVC, and start "
-            f"again: kubectl patch pv {volume.name} --patch '{json.dumps(patch)}'",
+            f"again: kubectl patch pv {shell_word(volume.name)} --patch {shell_word(json.dumps(patch))}",
         )
     if source is None:
         raise FailedPrecondition(

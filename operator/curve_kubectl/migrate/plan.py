@@ -43,6 +43,7 @@ from curve_kubectl.migrate.state import (
 from curve_operator import names
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
 from curve_storage.errors import AlreadyExists, FailedPrecondition
+from curve_storage.untrusted import shell_word
 
 _POLICY = "persistentVolumeReclaimPolicy"
 
@@ -139,19 +140,19 @@ def _cancel(
 
 
 def explain_cancelling(request: Request, source: PersistentVolume) -> str:
-    return f"To cancel the migration, run: {request.format_command(f'--back-to {source.name}')}"
+    return f"To cancel the migration, run: {request.format_command('--back-to', source.name)}"
 
 
 def _check_same_request(request: Request, source: PersistentVolume, migration: Migration) -> None:
     """Refuse a command whose options differ from those of the unfinished migration."""
     back_to = source.name if migration.destination == source.name else migration.back_to
-    options = f"--back-to {back_to}" if back_to else f"--to-class {migration.to_class}"
+    option = "--back-to" if back_to else "--to-class"
     is_same = request.back_to == back_to if back_to else request.to_class == migration.to_class
     if not is_same or request.size not in ("", migration.size) or request.node not in ("", migration.node):
         cancelling = "" if migration.destination else f". {explain_cancelling(request, source)}"
         raise FailedPrecondition(
             "the PVC has an unfinished migration with other options",
-            todo=f"To finish it, run: {request.format_command(options)}{cancelling}",
+            todo=f"To finish it, run: {request.format_command(option, back_to or migration.to_class)}{cancelling}",
         )
 
 
@@ -281,8 +282,8 @@ def _check_old_volumes(request: Request, observed: Observed) -> None:
             raise FailedPrecondition(
                 f"the PVC has the copy, but its old volume pv/{old.name} may have newer data: something else "
                 "changed that volume's claimRef during the migration, so a pod may have written to it",
-                todo=f"To use the old volume, run: {request.format_command(f'--back-to {old.name}')}. To keep "
-                f"the copy, run: kubectl annotate pv {old.name} {MIGRATION_DIVERGED_KEY}-",
+                todo=f"To use the old volume, run: {request.format_command('--back-to', old.name)}. To keep "
+                f"the copy, run: kubectl annotate pv {shell_word(old.name)} {MIGRATION_DIVERGED_KEY}-",
             )
 
 
@@ -460,13 +461,13 @@ def _summarize(request: Request, observed: Observed, claim: PersistentVolumeClai
         if old.name == volume.name or not is_reserved_for(old, request.namespace, request.name):
             continue
         deletion = (
-            f"""kubectl patch pv {old.name} --patch '{{"spec":{{"{_POLICY}":"Delete"}}}}'"""
+            f"""kubectl patch pv {shell_word(old.name)} --patch '{{"spec":{{"{_POLICY}":"Delete"}}}}'"""
             if is_provisioned(old)
-            else f"kubectl delete pv {old.name}, and then erase its data on the storage system"
+            else f"kubectl delete pv {shell_word(old.name)}, and then erase its data on the storage system"
         )
         lines += [
             f"Its old volume pv/{old.name} is retained.",
-            f"  To go back to it, without the later writes: {request.format_command(f'--back-to {old.name}')}",
+            f"  To go back to it, without the later writes: {request.format_command('--back-to', old.name)}",
             f"  To delete it: {deletion}",
         ]
     return "\n".join(lines)

@@ -18,6 +18,7 @@ from curve_kube.objects.meta import BOUND_BY_CONTROLLER, PROVISIONED_BY, Manifes
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_operator.names import MIGRATION_KEY
+from curve_storage.untrusted import shell_word
 
 SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
 """Matches the `source_claim` of any migration."""
@@ -52,8 +53,11 @@ class Request:
         """A hash of the PVC's namespace and name, for use in a label, where the name itself may be too long."""
         return hashlib.sha256(f"{self.namespace}/{self.name}".encode()).hexdigest()[:20]
 
-    def format_command(self, options: str) -> str:
-        return f"kubectl curve migrate pvc/{self.name} -n {self.namespace} {options}"
+    def format_command(self, option: str, value: str) -> str:
+        return (
+            f"kubectl curve migrate pvc/{shell_word(self.name)} -n {shell_word(self.namespace)} {option} "
+            f"{shell_word(value)}"
+        )
 
 
 class Migration(msgspec.Struct, frozen=True, omit_defaults=True):

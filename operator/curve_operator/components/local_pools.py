@@ -23,6 +23,7 @@ from curve_operator.model.placement import Slot, tolerates_taints
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
 from curve_storage.model.pool_names import DEFAULT_POOL
+from curve_storage.untrusted import shell_word
 
 CONDITION = "LocalPoolsReady"
 START_TIMEOUT = timedelta(minutes=10)
@@ -270,5 +271,8 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
     if pool.copysets_healthy == pool.copysets:
         return ""
     if identity.replaces:
-        return f"the data is on the previous disk. Put that back, or give up its volumes: curve pool abandon {name}"
+        return (
+            "the data is on the previous disk. Put that back, or give up its volumes: curve pool abandon "
+            f"{shell_word(name)}"
+        )
     return f"{pool.copysets_healthy} of {pool.copysets} copysets of pool {name} are healthy"

@@ -13,6 +13,7 @@ from curve_operator.etcd import member_list
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of
 from curve_operator.model.settings import ClusterSettings
+from curve_storage.untrusted import shell_word
 
 
 def _has_pool(observed: ObservedCluster) -> bool:
@@ -50,7 +51,7 @@ def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, maj
     return (
         f"the names of the etcd members of the earlier cluster, because etcd has not found their data. {find}, and "
         f"name the {settings.etcd.count} that were {which} UTC: `kubectl annotate --overwrite "
-        f"curvecluster {settings.name} -n {settings.namespace} "
-        f"{names.ANNOTATION_ETCD_MEMBERS}={example}`. Leave all disks as they are. Restore a backup only if that "
-        "data is gone"
+        f"curvecluster {shell_word(settings.name)} -n {shell_word(settings.namespace)} "
+        f"{names.ANNOTATION_ETCD_MEMBERS}={shell_word(example)}`. Leave all disks as they are. Restore a backup only "
+        "if that data is gone"
     )

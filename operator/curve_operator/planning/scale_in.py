@@ -30,6 +30,7 @@ from curve_operator.model.observed import (
 from curve_operator.model.placement import ExistingDaemon, Slot
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 GRACE_PERIOD = timedelta(minutes=5)
 """The delay between removing a disk from the spec and starting to drain it.
@@ -201,7 +202,7 @@ class _ScaleInPlanner:
         if stuck:
             text += f", but {self._shortages[item.pool]}"
         elif view.draining and not view.copysets:
-            text += f" (if this persists: curve chunkserver retire {view.id})"
+            text += f" (if this persists: curve chunkserver retire {shell_word(view.id)})"
         self._plan.removal_messages[item.name] = text
         if not item.is_local:
             self._plan.wait_for(f"{item.location} to be drained")
@@ -243,7 +244,7 @@ class _ScaleInPlanner:
             if new and item.node:
                 return (
                     f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
-                    f"restore the old name, or hand the disk over: kubectl delete sts,cm {item.name}"
+                    f"restore the old name, or hand the disk over: kubectl delete sts,cm {shell_word(item.name)}"
                 )
             used = {each.node for each in _all(self._disks)}
             if missing := [node for node in self._disks.missing_nodes if node not in used]:
@@ -272,7 +273,7 @@ class _ScaleInPlanner:
             if any(view.pool == name and view.copysets and view.is_unavailable for view in self._views.values()):
                 return (
                     f"a disk of the local pool {name} is down: bring it back, or give up the pool's {pool.volumes} "
-                    f"volume(s) with `curve pool abandon {name}`"
+                    f"volume(s) with `curve pool abandon {shell_word(name)}`"
                 )
             if desired is None:
                 return (
@@ -282,7 +283,7 @@ class _ScaleInPlanner:
         if desired is None:
             return (
                 f"pool {name} is not in spec but still exists: add it back, or move its data elsewhere and run "
-                f"`curve pool delete {name}`"
+                f"`curve pool delete {shell_word(name)}`"
             )
         hint = "add the disk back, or add other disks or nodes"
         slots = [slot for slot in self._disks.slots if slot.disk.pool == name]

@@ -21,6 +21,7 @@ from curve_operator.kube.work_queue import (
 from curve_operator.status.events import EventText
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound
+from curve_storage.untrusted import shell_word
 
 EVENT_REPEAT_SECONDS = 1800.0
 """Seconds between repetitions of the same warning event. Kubernetes keeps an event for one hour."""
@@ -90,7 +91,7 @@ class Ownership:
             f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. "
             "To transfer it, run this command, and then upgrade the cluster's Helm release so that its network "
             "policies admit this operator: "
-            f"kubectl annotate {self.kind.resource.kind.lower()} {resource.name} -n {resource.namespace} --overwrite "
-            f"{names.ANNOTATION_OPERATOR}={self.operator_id}"
+            f"kubectl annotate {shell_word(self.kind.resource.kind.lower())} {shell_word(resource.name)} -n "
+            f"{shell_word(resource.namespace)} --overwrite {names.ANNOTATION_OPERATOR}={shell_word(self.operator_id)}"
         )
         await self.publisher.emit_event(resource, EventText("Warning", "ManagedByAnotherOperator", text))

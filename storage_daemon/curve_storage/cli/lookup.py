@@ -8,6 +8,7 @@ from typing import TypeVar
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.untrusted import shell_word
 
 T = TypeVar("T")
 
@@ -64,7 +65,9 @@ def find_mount(filesystem: filesystems_pb2.Filesystem, text: str) -> filesystems
         for each in filesystem.mounts
         if text in (f"{each.id:016x}", each.node, f"{each.node}:{each.path}")
     ]
-    return only_match(text, matches, kind=f"mount of {filesystem.name}", listing=f"curve fs mounts {filesystem.name}")
+    return only_match(
+        text, matches, kind=f"mount of {filesystem.name}", listing=f"curve fs mounts {shell_word(filesystem.name)}"
+    )
 
 
 def daemon_kind(daemon: mds_pb2.ChunkServer) -> str:

@@ -34,6 +34,7 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 HEALTHY = "healthy"
 DEGRADED = "degraded"
@@ -181,14 +182,14 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
             yield HealthReason(
                 "pool_incomplete",
                 f"the deletion of pool {pool.name} is not finished. To resume it, run: "
-                f"curve pool {'abandon' if pool.abandoned else 'delete'} {pool.name}",
+                f"curve pool {'abandon' if pool.abandoned else 'delete'} {shell_word(pool.name)}",
                 pool_id=pool.id,
             )
         elif not pool.complete:
             yield HealthReason(
                 "pool_incomplete",
-                f"the creation of pool {pool.name} was interrupted. To resume it, run `curve pool create {pool.name}` "
-                "with the same options",
+                f"the creation of pool {pool.name} was interrupted. To resume it, run `curve pool create "
+                f"{shell_word(pool.name)}` with the same options",
                 pool_id=pool.id,
             )
 

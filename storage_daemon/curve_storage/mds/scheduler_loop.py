@@ -15,6 +15,7 @@ from curve_storage.mds.view.builder import RETIRED, build_view, find_suspect_cop
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.mds.view.operations import FinishedOperation
 from curve_storage.mds.view.reports import OnlineState
+from curve_storage.untrusted import shell_word
 
 _EFFECT_OF_DISABLING = {
     recover.NAME: "lost replicas are not rebuilt",
@@ -48,7 +49,8 @@ class SchedulerLoop:
         These are not health reasons, because the operator waits for a healthy cluster before it restarts a daemon.
         """
         return [
-            f"the {name} scheduler is disabled, so {effect}. To enable it, run: curve scheduler enable {name}"
+            f"the {name} scheduler is disabled, so {effect}. To enable it, run: curve scheduler enable "
+            f"{shell_word(name)}"
             for name, effect in _EFFECT_OF_DISABLING.items()
             if not self.enabled(name)
         ]

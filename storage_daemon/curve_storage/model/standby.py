@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from curve_storage.errors import FailedPrecondition
 from curve_storage.model.holder import Holder, ReplicationHolder
+from curve_storage.untrusted import shell_word
 
 POINT_LABEL = "snapshotclone.point"
 """The label of the snapshots that make up a point."""
@@ -34,6 +35,7 @@ def check_not_held(holder: Holder | None, operation: str, where: str) -> None:
         raise FailedPrecondition(
             f"cannot {operation} the volume: it is a standby copy that replication {name} writes to",
             where=where,
-            todo=f"To fail over to this site, run `curve replication promote {name}`, on Kubernetes as `kubectl curve "
-            f"replication promote {name}`. To test the data, clone one of the volume's snapshots",
+            todo=f"To fail over to this site, run `curve replication promote {shell_word(name)}`, on Kubernetes as "
+            "`kubectl curve "
+            f"replication promote {shell_word(name)}`. To test the data, clone one of the volume's snapshots",
         )

@@ -20,6 +20,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NewerVersion, NotFound, Unavailable
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
+from curve_storage.untrusted import shell_word
 from curve_storage.volumehost import machine_id
 from curve_storage.volumehost.block import orphans
 from curve_storage.volumehost.block.attachment import Attachment, AttachmentContext
@@ -311,7 +312,7 @@ class VolumeHost:
                     raise FailedPrecondition(
                         f"the volume is already attached as {state.backend}{' read-only' if state.read_only else ''}",
                         where=path or str(volume_id),
-                        todo=f"Detach it first: curve volume detach {volume_id}",
+                        todo=f"Detach it first: curve volume detach {shell_word(volume_id)}",
                     )
                 await attachment.bind()
                 return attachment

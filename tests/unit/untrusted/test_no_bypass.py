@@ -36,6 +36,9 @@ PROGRAM_STARTERS = (
     "curve_storage/volumehost/",
     "curve_storage/fs/mount/moved_directories.py",
 )
+UNFINISHED_COMMAND = re.compile(r"(?<![\w/.-])(kubectl|curve|helm) [a-z-]((?![.,;:)] |[`\n]).)*\Z")
+CHOSEN_BY_CODE = ("option", "flags", "self._context.suggest_abandoning()")
+"""Expressions in suggested commands that stand for options or further advice, and not for a value."""
 Rule = Callable[[str, ast.AST], bool]
 """Returns whether a node of the syntax tree of a module, which is named by its path, breaks a rule."""
 
@@ -121,12 +124,40 @@ def passes_loose_word(module: str, node: ast.AST) -> bool:
     return (runs_in_pod or runs_on_node) and any(any(find_loose_words(each.elts)) for each in lists)
 
 
+def find_unquoted_words(module: str, node: ast.AST) -> Iterator[ast.expr]:
+    """Yield the values that a message inserts into a command for its reader without `shell_word`."""
+    # The text in this module only looks like a command.
+    if not isinstance(node, ast.JoinedStr) or module.endswith("cache/encrypted_file.py"):
+        return
+    before = ""
+    for part in node.values:
+        if isinstance(part, ast.FormattedValue):
+            if UNFINISHED_COMMAND.search(before) and not is_safe_in_command(part.value):
+                yield part.value
+            before += "\0"
+        elif isinstance(part, ast.Constant):
+            before += str(part.value)
+
+
+def is_safe_in_command(value: ast.expr) -> bool:
+    if isinstance(value, ast.IfExp):
+        return is_safe_in_command(value.body) and is_safe_in_command(value.orelse)
+    source = ast.unparse(value)
+    is_constant = isinstance(value, ast.Constant) or bool(re.fullmatch(r"(\w+\.)?[A-Z_]+", source))
+    return is_constant or source in CHOSEN_BY_CODE or calls(value, "shell_word")
+
+
+def suggests_unquoted_word(module: str, node: ast.AST) -> bool:
+    return any(find_unquoted_words(module, node))
+
+
 RULES: list[tuple[Rule, str, str]] = [
     (starts_program, "curve_kubectl/a.py", "subprocess.run(['kubectl', name])"),
     (writes_unescaped, "curve_storage/cli/a.py", "print(name)"),
     (builds_selector_or_path, "curve_csi/a.py", "f'/api/v1/nodes/{name}'"),
     (creates_archive_or_template, "curve_kubectl/a.py", "tarfile.TarInfo(name)"),
     (passes_loose_word, "curve_csi/a.py", "run(['mount', source])"),
+    (suggests_unquoted_word, "curve_csi/a.py", "f'Run `curve volume delete {path}`'"),
 ]
 """Each rule, with a module and an expression that break it."""
 

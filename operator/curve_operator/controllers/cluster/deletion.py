@@ -25,6 +25,7 @@ from curve_operator.model.actions import (
 from curve_operator.model.observed import ObservedCluster, component_of, host_path, parse_time
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
+from curve_storage.untrusted import shell_word
 
 WIPE_DEADLINE_SECONDS = 300
 """The deadline of a wipe Job, in seconds."""
@@ -41,7 +42,7 @@ def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> Non
             "VolumesExist",
             "; ".join(found)
             + ". Delete them first, or force the deletion and lose their data: "
-            + f"kubectl annotate curvecluster {settings.name} -n {settings.namespace} "
+            + f"kubectl annotate curvecluster {shell_word(settings.name)} -n {shell_word(settings.namespace)} "
             + f"{names.ANNOTATION_CONFIRM}={settings.name}",
         )
     )

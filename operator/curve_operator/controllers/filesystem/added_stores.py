@@ -22,6 +22,7 @@ from curve_operator.controllers.filesystem.observed import FilesystemRecord, Obs
 from curve_operator.controllers.filesystem.settings import FilesystemSettings, bucket_location
 from curve_operator.model.actions import ConditionUpdate, Delete
 from curve_storage.fs.protocol.store_table import StorePhase
+from curve_storage.untrusted import shell_word
 
 
 def view_of(observed: ObservedFilesystem, number: int, volume_id: int = 0) -> ObservedFilesystem:
@@ -57,7 +58,7 @@ def plan_stores(
     if desired.spec.s3 is None:
         pending += _plan_volumes(desired, observed, record, now, plan)
     for store_id in record.stores.in_phase(StorePhase.DRAINING, StorePhase.MOVED):
-        pending.append(f"store {store_id} is being drained: see `curve fs store list {record.name}`")
+        pending.append(f"store {store_id} is being drained: see `curve fs store list {shell_word(record.name)}`")
     if outage := observed.reported.cold_store_error:
         pending.insert(0, f"the files in the cold store cannot be read: {outage}")
     for text in pending:
@@ -80,7 +81,7 @@ def _plan_tiering(
         if cold is not None:
             plan.notes.append(
                 f"spec.tiering is not set, but unchanged files still move to store {cold}. To end that and move them "
-                f"back: curve fs store drain {record.name} {cold}"
+                f"back: curve fs store drain {shell_word(record.name)} {shell_word(cold)}"
             )
         return []
     if observed.cold_options_error:
@@ -152,7 +153,8 @@ def _plan_servers(
     if volume is None and has_data:
         return [
             f"volume {path} with some of the file system's data is missing. If it was deleted: curve volume recover "
-            f"{path}; if a restore has found it (curve metadata status): curve metadata adopt ID {path}"
+            f"{shell_word(path)}; if a restore has found it (curve metadata status): curve metadata adopt ID "
+            f"{shell_word(path)}"
         ]
     # A restore can lose the labels of a volume.
     if volume is not None and volume.store_of != settings.name and (volume.store_of or not has_data):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from curve_operator import names
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
+from curve_storage.untrusted import shell_word
 
 
 def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
@@ -30,5 +31,8 @@ def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
 
 def adopt_command(desired: FilesystemSettings, filesystem_id: str) -> str:
     """Return the CLI command that registers a file system found by a restore, with this resource's object store."""
-    prefix = " --prefix PREFIX" if desired.spec.s3 else ""
-    return f"curve metadata adopt-fs {filesystem_id} {desired.name} --store {desired.store}{prefix}"
+    flags = " --prefix PREFIX" if desired.spec.s3 else ""
+    return (
+        f"curve metadata adopt-fs {shell_word(filesystem_id)} {shell_word(desired.name)} --store "
+        f"{shell_word(desired.store)}{flags}"
+    )

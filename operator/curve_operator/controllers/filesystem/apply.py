@@ -31,6 +31,7 @@ from curve_storage.fs.admin import lifecycle, partitions, stores
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
+from curve_storage.untrusted import shell_word
 
 log = logs.get("curve_operator.controllers.filesystem")
 
@@ -109,7 +110,7 @@ async def apply_plan(
             can_skip_store = isinstance(call, DeleteFilesystem) and not call.leave_objects
             hint = (
                 (
-                    f". To delete the file system but leave its objects: curve fs delete {call.name} --yes "
+                    f". To delete the file system but leave its objects: curve fs delete {shell_word(call.name)} --yes "
                     "--leave-objects"
                 )
                 if can_skip_store

@@ -12,6 +12,7 @@ from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.model.actions import ConditionUpdate, Delete, SetFinalizers
 from curve_operator.model.observed import parse_time
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 MDS_TIMEOUT = timedelta(minutes=2)
 """How long a confirmed deletion waits for an unreachable MDS."""
@@ -67,7 +68,8 @@ def plan_blocked(desired: FilesystemSettings, found: list[str], plan: Filesystem
     """Set the DeletionBlocked condition, with the command that forces the deletion."""
     text = (
         f"{'; '.join(found)}. Delete them first, or force the deletion and lose the data: kubectl annotate "
-        f"curvefilesystem {desired.name} -n {desired.namespace} {names.ANNOTATION_CONFIRM}={desired.name}"
+        f"curvefilesystem {shell_word(desired.name)} -n {shell_word(desired.namespace)} "
+        f"{names.ANNOTATION_CONFIRM}={shell_word(desired.name)}"
     )
     plan.conditions.append(ConditionUpdate("DeletionBlocked", True, "InUse", text))
     plan.waiting.insert(0, found[0])
@@ -116,7 +118,7 @@ def plan_teardown(
     if not is_cluster_reached:
         text = (
             "the cluster was not reached, so the file system's metadata remains. To remove it: curve fs delete "
-            f"{desired.name} --yes --leave-objects"
+            f"{shell_word(desired.name)} --yes --leave-objects"
         )
         if own_store:
             text += (

@@ -13,6 +13,7 @@ from curve_operator.model.actions import ConditionUpdate
 from curve_operator.model.observed import parse_time
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 WORKER_GRACE = timedelta(minutes=2)
 """How long a worker may take to report on a file system that is new or has been unavailable."""
@@ -54,7 +55,8 @@ def _worker_condition(
         return ConditionUpdate("WorkerActive", None, "Starting", "the worker has not reported yet")
     text = (
         "no worker is active, so the space of deleted and overwritten data is not freed. Check that it runs and "
-        f"reaches the store: kubectl logs -n {desired.namespace} deploy/{names.worker_name(desired.spec.cluster_name)}"
+        f"reaches the store: kubectl logs -n {shell_word(desired.namespace)} "
+        f"deploy/{shell_word(names.worker_name(desired.spec.cluster_name))}"
     )
     return ConditionUpdate("WorkerActive", False, "NoWorker", text)
 

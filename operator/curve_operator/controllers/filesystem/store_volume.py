@@ -11,6 +11,7 @@ from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.units import GiB, format_size, parse_size
+from curve_storage.untrusted import shell_word
 
 
 def plan_volume(
@@ -48,8 +49,8 @@ def plan_volume(
         text = (
             f"volume {path} is not known to belong to this file system: rename the volume, or give the file system "
             "another name. If it does hold this file system's data, for example after a restore: kubectl annotate "
-            f"curvefilesystem {desired.name} -n {desired.namespace} "
-            f"{names.ANNOTATION_STORE_VOLUME}={reported.volume.id} --overwrite"
+            f"curvefilesystem {shell_word(desired.name)} -n {shell_word(desired.namespace)} "
+            f"{names.ANNOTATION_STORE_VOLUME}={shell_word(reported.volume.id)} --overwrite"
         )
         return _store_not_ready("VolumeConflict", text)
     if size > volume.size:
@@ -79,20 +80,24 @@ def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
     if stray is None:
         return (
             f"volume {path} with the file system's data is gone. If a restore has found it (curve metadata status): "
-            f"curve metadata adopt ID {path}; otherwise delete this resource"
+            f"curve metadata adopt ID {shell_word(path)}; otherwise delete this resource"
         )
     first = f"rename the other volume at {path}, then " if observed.reported.volume else ""
     if stray.trashed:
         which = stray.id if first else path
         return (
             f"volume {path} with the file system's data was deleted. Before it is purged: "
-            f"{first}curve volume recover {which}"
+            f"{first}curve volume recover {shell_word(which)}"
         )
     if stray.id in observed.reported.found_volumes:
         return (
-            f"a restore has found the volume with the file system's data: {first}curve metadata adopt {stray.id} {path}"
+            f"a restore has found the volume with the file system's data: {first}curve metadata adopt "
+            f"{shell_word(stray.id)} {shell_word(path)}"
         )
-    return f"the volume with the file system's data is at {stray.path}: {first}curve volume rename {stray.path} {path}"
+    return (
+        f"the volume with the file system's data is at {stray.path}: {first}curve volume rename "
+        f"{shell_word(stray.path)} {shell_word(path)}"
+    )
 
 
 def _plan_missing(
@@ -105,7 +110,8 @@ def _plan_missing(
         return _store_not_ready("VolumeLost", recovery_advice(desired, observed))
     if text := adoption.adoption_advice(desired, observed):
         return _store_not_ready(
-            "Restored", f"{text}. If the file system had a volume, adopt that first: curve metadata adopt ID {path}"
+            "Restored",
+            f"{text}. If the file system had a volume, adopt that first: curve metadata adopt ID {shell_word(path)}",
         )
     if not observed.cluster_status.pool_created:
         return _store_not_ready(

@@ -40,6 +40,7 @@ from curve_storage.errors import (
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.telemetry import logs
+from curve_storage.untrusted import shell_word
 
 MIN_TURN_SECONDS = 1.0
 """How long automatic ownership is left to another node, so that nodes that write concurrently all make progress."""
@@ -219,7 +220,7 @@ class SharedVolume:
                 raise PermissionDenied(
                     "cannot write to the shared volume: this node does not own it",
                     where=self.path,
-                    todo=f"Take ownership first: curve volume acquire {self.path}",
+                    todo=f"Take ownership first: curve volume acquire {shell_word(self.path)}",
                 )
             if session.read_only:
                 await self._take_turn(session)

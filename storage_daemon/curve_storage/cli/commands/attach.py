@@ -25,6 +25,7 @@ from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, parse_size
+from curve_storage.untrusted import shell_word
 
 ATTACH_TIMEOUT = 90.0
 DETACH_TIMEOUT = 60.0
@@ -181,7 +182,7 @@ async def _detach(
             raise NotFound(
                 "the volume is not attached to this node",
                 where=known.path,
-                todo=f"It is attached to {nodes[0]}. On that node, run: curve volume detach {known.path}"
+                todo=f"It is attached to {nodes[0]}. On that node, run: curve volume detach {shell_word(known.path)}"
                 if nodes
                 else "See `curve volume attachments`",
             )

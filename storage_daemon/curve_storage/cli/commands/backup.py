@@ -29,6 +29,7 @@ from curve_storage.fs.snapshots import catalog
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.units import parse_size
+from curve_storage.untrusted import shell_word
 
 app = typer.Typer(
     help="Back up volumes and shared files to an object store, and restore them in any cluster.", no_args_is_help=True
@@ -87,7 +88,7 @@ async def _follow(client: BackupClient, task_id: str, description: str, *, check
         with progress_bar(description) as update:
             return await client.wait(task_id, report, check=check)
     except asyncio.CancelledError:
-        say(f"The task continues. To stop it, run: curve backup cancel {task_id}", err=True)
+        say(f"The task continues. To stop it, run: curve backup cancel {shell_word(task_id)}", err=True)
         raise
 
 
@@ -292,7 +293,7 @@ def restore(
         if task.id in finished:
             raise AlreadyExists("the backup was already restored here", where=path, todo="Choose another path")
         if instant:
-            text = f"Volume {path} is ready for use. Its data is being restored: curve volume show {path}"
+            text = f"Volume {path} is ready for use. Its data is being restored: curve volume show {shell_word(path)}"
             return show(message_to_dict(task), output, lambda out: out.print(Text(text)))
         if wait:
             task = await _follow(client, task.id, f"Restoring {backup}")

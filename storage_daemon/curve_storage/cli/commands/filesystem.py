@@ -53,6 +53,7 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import parse_size
+from curve_storage.untrusted import shell_word
 
 app = typer.Typer(help="Create, mount, inspect and delete shared file systems.", no_args_is_help=True)
 
@@ -184,7 +185,7 @@ def create(
     if ignored := sorted(key for key, value in given.items() if stored.get(key) != value):
         say(
             f"warning: {name} already exists with different store options, so these were ignored: "
-            f"{', '.join(ignored)}. To change them, run `curve fs set-store {name}`",
+            f"{', '.join(ignored)}. To change them, run `curve fs set-store {shell_word(name)}`",
             err=True,
         )
     elif filesystem.store.startswith("s3://") and "access_key_id" not in stored:

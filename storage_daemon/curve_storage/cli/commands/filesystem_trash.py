@@ -21,7 +21,7 @@ from curve_storage.fs.maintenance import trash
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.trash import ListTrash, SetTrashRetention
-from curve_storage.untrusted import printable
+from curve_storage.untrusted import printable, shell_word
 
 app = typer.Typer(help="List, restore and purge deleted files and quota directories.", no_args_is_help=True)
 
@@ -68,7 +68,7 @@ def list_(
 
     items, retention = run_on_cluster(config, work)
     rows = [_fields(each) for each in trash.select(items, _absolute(path))]
-    hint = "" if retention else f" Deleted files are kept only after `curve fs trash enable {name}`."
+    hint = "" if retention else f" Deleted files are kept only after `curve fs trash enable {shell_word(name)}`."
     show_rows(rows, _COLUMNS, output, empty=f"The trash has nothing at this path.{hint}")
 
 
@@ -103,7 +103,9 @@ def restore(
             items = trash.find_deletion(listed, source, first_id, last_id, max_gap)
             if not items:
                 raise NotFound(
-                    "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"
+                    "the trash has nothing at this path",
+                    where=path,
+                    todo=f"See `curve fs trash list {shell_word(name)}`",
                 )
             purged = await trash.find_purged(session.metadata, listed, source, first_id, last_id, max_gap)
             with progress_bar("restoring") as update:

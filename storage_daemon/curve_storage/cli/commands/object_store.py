@@ -15,6 +15,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import FailedPrecondition
 from curve_storage.fs.admin import lifecycle
 from curve_storage.units import GiB
+from curve_storage.untrusted import shell_word
 
 if TYPE_CHECKING:
     from curve_storage.fs.objectserver.volume_backend.repair import Report
@@ -58,7 +59,7 @@ def check_store(
     report = run_on_cluster(config, work)
     _show(report, output)
     if report.index_problems:
-        say(f"The index is damaged. Run `curve fs rebuild-store {volume}`.", err=True)
+        say(f"The index is damaged. Run `curve fs rebuild-store {shell_word(volume)}`.", err=True)
     elif report.damaged:
         say("Some objects are damaged. `curve fs fsck NAME --data` names their files.", err=True)
     if report.index_problems or report.damaged:

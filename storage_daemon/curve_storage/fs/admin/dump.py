@@ -46,6 +46,7 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system import headroom
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import KiB, MiB
+from curve_storage.untrusted import shell_word
 
 _PAGE_BYTES: Final = 256 * KiB
 """The approximate size in bytes of one page of an import."""
@@ -205,7 +206,8 @@ async def restore(
         raise AlreadyExists(
             "cannot import the dump: a file system with this name already exists",
             where=name,
-            todo=f"Choose another name. If an earlier import failed, delete it first: curve fs delete {name}",
+            todo="Choose another name. If an earlier import failed, delete it first: curve fs delete "
+            f"{shell_word(name)}",
         )
     with temporary_store() as kv_store:
         partitions = read(path, kv_store)

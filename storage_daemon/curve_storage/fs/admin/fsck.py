@@ -37,6 +37,7 @@ from curve_storage.fs.protocol.requests.slices import GetSlices
 from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
+from curve_storage.untrusted import shell_word
 
 MAX_FINDINGS: Final = 1000
 _MAX_CONCURRENT_READS: Final = 8
@@ -99,7 +100,7 @@ async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, 
     for store_id in unmarked:
         report.problems += 1
         where = f" from store {store_id}" if stores.table.version else ""
-        what = f"the marker object `{MARKER_NAME}` is missing{where}; run `curve fs repair-marker {name}`"
+        what = f"the marker object `{MARKER_NAME}` is missing{where}; run `curve fs repair-marker {shell_word(name)}`"
         report.findings.insert(0, Finding(ROOT_INO, "/", what))
     return report
 

@@ -32,6 +32,7 @@ from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto.metadata_pb2 import AdoptRequest
+from curve_storage.untrusted import shell_word
 
 DEFAULT_RETENTION: Final = 600
 """The default retention period for unlinked files and removed objects, in seconds. See `FormatPartition`."""
@@ -148,7 +149,7 @@ async def create(
                 raise FailedPrecondition(
                     "cannot create the file system: an earlier import of it did not complete",
                     where=name,
-                    todo=f"Run `curve fs delete {name}`, then retry",
+                    todo=f"Run `curve fs delete {shell_word(name)}`, then retry",
                 )
             if encrypted:
                 await metadata.execute(ROOT_INO, SetKeyRecord(access.key_record))
@@ -275,7 +276,7 @@ def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
     flags = "--leave-metadata --leave-objects" if leave_objects else "--leave-metadata"
     return (
         "Retry when a majority of the metaservers is available. If they are permanently lost, run: "
-        f"curve fs delete {name} --yes {flags}"
+        f"curve fs delete {shell_word(name)} --yes {flags}"
     )
 
 
@@ -296,7 +297,8 @@ async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_o
         raise InUse(
             f"cannot delete the file system: {cause}",
             where=name,
-            todo=f"Delete the snapshots that `curve fs snapshot list {name}` shows, or pass --with-snapshots",
+            todo=f"Delete the snapshots that `curve fs snapshot list {shell_word(name)}` shows, or pass "
+            "--with-snapshots",
         )
 
 

@@ -27,6 +27,7 @@ from curve_storage.fs.protocol.requests.quotas import (
     SetQuota,
     UsageReply,
 )
+from curve_storage.untrusted import shell_word
 
 _ABSENT: Final = (errno.ENOENT,)
 
@@ -58,7 +59,7 @@ async def create(
             raise InvalidArgument(
                 f"cannot create the quota directory: there is no partition {partition}",
                 where=f"{filesystem}/{name}",
-                todo=f"See `curve fs partitions {filesystem}`",
+                todo=f"See `curve fs partitions {shell_word(filesystem)}`",
             )
         candidates = await partitions.rank_available(metadata) if partition is None else [partition]
         reply = await create_in(metadata, command, candidates)
@@ -73,7 +74,7 @@ async def create(
         raise NoSpace(
             "cannot create the quota directory: the file system has reached its limit on the number of files",
             where=where,
-            todo=f"See `curve fs quota {filesystem}`",
+            todo=f"See `curve fs quota {shell_word(filesystem)}`",
         )
     return reply.usage
 
@@ -199,5 +200,7 @@ def _now(cluster: Cluster) -> int:
 
 def _not_found_error(filesystem: str, name: str) -> NotFound:
     return NotFound(
-        "the quota directory does not exist", where=f"{filesystem}/{name}", todo=f"See `curve fs usage {filesystem}`"
+        "the quota directory does not exist",
+        where=f"{filesystem}/{name}",
+        todo=f"See `curve fs usage {shell_word(filesystem)}`",
     )

@@ -23,6 +23,7 @@ from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
 from curve_storage.objectstore.direct_reader import DirectReader
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.untrusted import shell_word
 
 T = TypeVar("T")
 _FULL_SECONDS: Final = 5.0
@@ -168,7 +169,7 @@ class StoreSet:
                 f"{failure} is missing",
                 where=store.where,
                 todo=f"{todo}. If only the marker was deleted, for example by a lifecycle rule, run "
-                f"`curve fs repair-marker {name}`",
+                f"`curve fs repair-marker {shell_word(name)}`",
             ) from None
         if found != expected:
             raise FailedPrecondition(f"{failure} has other content", where=store.where, todo=todo)

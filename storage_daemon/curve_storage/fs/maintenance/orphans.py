@@ -45,6 +45,7 @@ from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
+from curve_storage.untrusted import shell_word
 
 _OBJECT_NAME: Final = re.compile(r"(?P<session>[0-9a-f]{16})/(?P<ino>[0-9]+)_(?P<number>[0-9]+)_[0-9]+_[0-9]+")
 """The format of `SliceObjects.name`. Objects with other names are never deleted."""
@@ -183,7 +184,8 @@ class _Scan:
                 f"orphaned objects were not deleted, because the scan found {self._problems} problems, such as: "
                 f"{self._first_problem}",
                 where=self._name,
-                todo=f"Run `curve fs fsck {self._name}`, restore or delete the files that it lists, then retry",
+                todo=f"Run `curve fs fsck {shell_word(self._name)}`, restore or delete the files that it lists, then "
+                "retry",
             )
 
     @asynccontextmanager

@@ -23,6 +23,7 @@ from curve_storage.model.holder import (
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
+from curve_storage.untrusted import shell_word
 
 _FENCE_TIMEOUT: Final = 30.0
 
@@ -62,7 +63,7 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
         raise InUse(
             f"the volume is attached to {describe_holder(previous)}",
             where=path,
-            todo=f"Detach it there: curve volume detach {path}",
+            todo=f"Detach it there: curve volume detach {shell_word(path)}",
         )
     reference = pb.VolumeRef(id=known.id)
     holder = holder_messages.encode(MaintenanceHolder(secrets.token_hex(4)))

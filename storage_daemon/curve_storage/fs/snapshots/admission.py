@@ -16,6 +16,7 @@ from curve_storage.fs.protocol.requests.snapshots import GetSnapshotSpace
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry import claims
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 
 async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, for_backup: bool = False) -> None:
@@ -40,7 +41,7 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
             f"{format_size(space.held_by_deleted)}, and {snapshot_space.PARAMETER} allows "
             f"{format_size(space.deleted_limit)} for the existing ones",
             where=name,
-            todo=f"Delete snapshots of the deleted PVCs, which `curve fs usage {filesystem}` lists",
+            todo=f"Delete snapshots of the deleted PVCs, which `curve fs usage {shell_word(filesystem)}` lists",
         )
     # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it.
     # What it holds shows how much it overwrites, so a large PVC that changes little can still have snapshots.

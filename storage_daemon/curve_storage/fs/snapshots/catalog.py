@@ -20,6 +20,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
     UnpinSnapshot,
 )
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem, decode_items
+from curve_storage.untrusted import shell_word
 
 _RELEASE_TIMEOUT: Final = 5.0
 
@@ -72,5 +73,7 @@ async def try_to_release(request: Awaitable[object]) -> None:
 def not_found_error(filesystem: str, name: str) -> NotFound:
     """Return the error for a snapshot that does not exist."""
     return NotFound(
-        f"the snapshot {name!r} does not exist", where=filesystem, todo=f"See `curve fs snapshot list {filesystem}`"
+        f"the snapshot {name!r} does not exist",
+        where=filesystem,
+        todo=f"See `curve fs snapshot list {shell_word(filesystem)}`",
     )

@@ -14,6 +14,7 @@ from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE
 from curve_storage.fs.protocol.snapshots import TreeItem, TreeSlice
+from curve_storage.untrusted import shell_word
 
 ObjectReader = Callable[[TreeSlice, int], Awaitable[bytes]]
 """Returns the plaintext of one whole object of a slice, given the number of its block, or of its inline data."""
@@ -43,7 +44,7 @@ def range_reader_of(session: MaintenanceSession) -> Callable[[TreeSlice, int, in
             raise Corruption(
                 "cannot read the snapshot: one of its objects is missing from the object store",
                 where=error.where,
-                todo=f"Run `curve fs fsck {session.filesystem.name}`",
+                todo=f"Run `curve fs fsck {shell_word(session.filesystem.name)}`",
             ) from error
 
     return read

@@ -34,6 +34,7 @@ from curve_storage.fs.protocol.requests.restores import AbortRestore, AddRestore
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem
 from curve_storage.fs.snapshots import capture, catalog, object_copier
 from curve_storage.fs.snapshots.object_copier import ObjectCopier, ObjectReader
+from curve_storage.untrusted import shell_word
 
 SourceKind = Literal["backup", "snapshot", "clone"]
 _REFUSALS: Final[dict[int, tuple[type[CurveError], str, str]]] = {
@@ -95,7 +96,7 @@ async def restore(
             raise NotFound(
                 f"the snapshot {name!r} does not contain the quota directory {tree!r}",
                 where=session.filesystem.name,
-                todo=f"See `curve fs snapshot list {session.filesystem.name} -o json`",
+                todo=f"See `curve fs snapshot list {shell_word(session.filesystem.name)} -o json`",
             )
         return await _restore_trees(session, snapshot, into or session, target, origin)
 
@@ -174,7 +175,7 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
             raise NoSpace(
                 f"{failure}: the source has {needed} {unit}, but the file system's quota has room for {left}",
                 where=name,
-                todo=f"Raise it with `curve fs quota {name}`, or delete files",
+                todo=f"Raise it with `curve fs quota {shell_word(name)}`, or delete files",
             )
     if copy and (space := await session.stores.space()) is not None:
         needed = sum(each.object_bytes for each in trees)

@@ -42,6 +42,7 @@ from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.model.pool_names import DEFAULT_META_POOL
 from curve_storage.objectstore import location
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.untrusted import shell_word
 from curve_storage.wire.token import scope
 
 MAX_MOUNTS: Final = 1024
@@ -224,7 +225,7 @@ class FilesystemRegistry:
                     raise AlreadyExists(
                         "another file system has this name",
                         where=name,
-                        todo=f"Delete that one first: curve fs delete {name}",
+                        todo=f"Delete that one first: curve fs delete {shell_word(name)}",
                     )
                 return known
             found = context.tables.findings.get((restore_findings.FILESYSTEM, filesystem_id))
@@ -239,7 +240,7 @@ class FilesystemRegistry:
                     "cannot adopt the file system: it is encrypted, and the restore has not found its key",
                     where=str(filesystem_id),
                     todo="Start the skipped metaservers and run `curve metadata restore --in-place --force`, or give "
-                    f"up the file system: curve metadata accept {filesystem_id}",
+                    f"up the file system: curve metadata accept {shell_word(filesystem_id)}",
                 )
             record = FilesystemRecord(
                 id=filesystem_id, name=name, store=store, prefix=prefix, partitions=found.partitions,
@@ -301,8 +302,8 @@ class FilesystemRegistry:
         if found is None:
             raise FailedPrecondition(
                 f"there is no pool of metaservers with the name {pool!r}",
-                todo=f"Start metaservers and run `curve pool create {pool} --kind meta`. In a playground, run `curve "
-                "playground up --files`",
+                todo=f"Start metaservers and run `curve pool create {shell_word(pool)} --kind meta`. In a playground, "
+                "run `curve playground up --files`",
             )
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
         views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
@@ -488,7 +489,7 @@ def check_published(record: FilesystemRecord, node: str) -> None:
             f"the file system is not published to node {node}",
             where=record.name,
             todo="On Kubernetes, curve-csi-controller publishes it for pods that use its PVC; check that "
-            f"controller's log. Otherwise run: curve fs publish {record.name} {node}",
+            f"controller's log. Otherwise run: curve fs publish {shell_word(record.name)} {shell_word(node)}",
         )
 
 
@@ -512,5 +513,5 @@ def _unfinished_error(record: FilesystemRecord) -> FailedPrecondition:
     return FailedPrecondition(
         f"the {what} of the file system has not finished",
         where=record.name,
-        todo=f"To finish it, run: curve fs {verb} {record.name}",
+        todo=f"To finish it, run: curve fs {shell_word(verb)} {shell_word(record.name)}",
     )

@@ -13,6 +13,7 @@ from curve_storage.mds.health_checks.reason import (
     list_copysets,
     local_pool_id,
 )
+from curve_storage.untrusted import shell_word
 
 
 def check_copysets(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
@@ -59,7 +60,7 @@ def _check_lagging_replicas(context: MdsContext, survey: CopysetSurvey) -> Itera
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes "
             f"of {len(groups)} copysets: {list_copysets(groups)}. Do not stop any other chunkserver. Unless it is "
             "catching up after an outage, check its disk and network, or drain it: "
-            f"curve chunkserver drain {chunkserver_id}",
+            f"curve chunkserver drain {shell_word(chunkserver_id)}",
             chunkserver_id=chunkserver_id,
             pool_id=local_pool_id(context, chunkserver_id),
         )
@@ -76,7 +77,7 @@ def _check_drains(context: MdsContext, survey: CopysetSurvey) -> Iterable[Health
             "drain_stuck",
             f"{describe_server(record)} cannot be drained: no chunkserver in {place} "
             f"can take {len(groups)} of its copysets: {list_copysets(groups)}. Add a chunkserver, or cancel the "
-            f"drain: curve chunkserver activate {chunkserver_id}",
+            f"drain: curve chunkserver activate {shell_word(chunkserver_id)}",
             chunkserver_id=chunkserver_id,
             pool_id=local_pool_id(context, chunkserver_id),
         )
@@ -89,5 +90,5 @@ def _check_disabled_schedulers(context: MdsContext, survey: CopysetSurvey) -> It
             yield HealthReason(
                 "scheduler_off",
                 f"{waiting} copysets are waiting for the {scheduler} scheduler, which is disabled. To enable "
-                f"it, run: curve scheduler enable {scheduler}",
+                f"it, run: curve scheduler enable {shell_word(scheduler)}",
             )

@@ -20,6 +20,7 @@ from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, build_chunkserver_view
 from curve_storage.mds.view.reports import DiskState, OnlineState, ServerState
+from curve_storage.untrusted import shell_word
 
 
 def find_rebuild_obstacles(context: MdsContext, survey: CopysetSurvey, now: float) -> dict[str, str]:
@@ -65,14 +66,14 @@ def check_chunkserver(
         yield HealthReason(
             "disk_error",
             f"{describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
-            f"common cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, `curve "
-            f"chunkserver drain {record.id}`",
+            f"common cause. Then run `curve chunkserver activate {shell_word(record.id)}`, or if the disk is faulty, "
+            f"`curve chunkserver drain {shell_word(record.id)}`",
         )
     elif failing_disks.is_failing(record) and record.admin != READWRITE:
         yield HealthReason(
             "disk_error",
             f"{describe_failures(record)}. Replace it; {recovery}. If the disk is healthy, run: "
-            f"curve chunkserver activate {record.id}",
+            f"curve chunkserver activate {shell_word(record.id)}",
         )
     elif online is not OnlineState.ONLINE and record.admin == PENDING and copysets:
         yield HealthReason(
@@ -87,7 +88,7 @@ def check_chunkserver(
         yield HealthReason(
             "chunkserver_offline",
             f"{describe_server(record)} has sent no heartbeat for {silent_seconds:.0f} s and is considered "
-            f"offline; {recovery}. Restart it, or drain it: curve chunkserver drain {record.id}",
+            f"offline; {recovery}. Restart it, or drain it: curve chunkserver drain {shell_word(record.id)}",
         )
     elif online is OnlineState.UNSTABLE:
         left = max(0.0, context.config.heartbeat.offline_after - silent_seconds)

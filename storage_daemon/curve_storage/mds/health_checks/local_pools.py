@@ -27,6 +27,7 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.pool_names import is_local_pool
+from curve_storage.untrusted import shell_word
 
 
 def check_local_pools(context: MdsContext, survey: CopysetSurvey, reserve: SpaceReserve) -> Iterable[HealthReason]:
@@ -49,7 +50,7 @@ def _check_stopped_copysets(
     if not stopped:
         return
     if cause := context.describe_local_losses(pool):
-        todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {pool.name}"
+        todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {shell_word(pool.name)}"
     elif stopped - survey.creating_local:
         cause = f"{len(stopped)} copysets do not serve"
         todo = "Unless their chunkserver is starting, read its log"
@@ -112,7 +113,8 @@ def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float
     elif failing_disks.is_failing(record):
         message = (
             f"{describe_failures(record)}. It has the only replica of its volumes, so add a disk to pool "
-            f"{record.pool} and drain this one. If the disk is healthy, run: curve chunkserver activate {record.id}"
+            f"{record.pool} and drain this one. If the disk is healthy, run: curve chunkserver activate "
+            f"{shell_word(record.id)}"
         )
         reasons.append(HealthReason("disk_error", message))
     return [replace(each, chunkserver_id=record.id, pool_id=local_pool_id(context, record.id)) for each in reasons]

@@ -17,6 +17,7 @@ from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.ledger import SpaceLedger, tenant_of
 from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.units import CHUNK_SIZE, format_size
+from curve_storage.untrusted import shell_word
 
 LONG_CHAIN = 4
 """A volume that reads through this many snapshots is flattened when it is cloned or rolled back."""
@@ -113,5 +114,5 @@ def _refusal(reason: str, source: EntryRecord, where: str) -> FullCopyRequired:
     return FullCopyRequired(
         f"the clone cannot share the data of its source: {reason}",
         where=where,
-        todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {source.pool}",
+        todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {shell_word(source.pool)}",
     )

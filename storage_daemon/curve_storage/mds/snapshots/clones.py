@@ -50,6 +50,7 @@ from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder, describe_holder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import format_quantity, format_size
+from curve_storage.untrusted import shell_word
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CloneRequest
 
@@ -214,7 +215,7 @@ class Clones:
             raise InvalidArgument(
                 f"cannot create the clone in pool {target.pool}: its source is in pool {pool}",
                 where=target.path,
-                todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {target.pool}",
+                todo=f"Make a full copy instead: curve volume clone SOURCE PATH --pool {shell_word(target.pool)}",
             )
         check_pool_suits(pool, target.labels, target.path)
         size = target.size or source_size

@@ -44,6 +44,7 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import standby
 from curve_storage.model.holder import ReplicationHolder, describe_holder
+from curve_storage.untrusted import shell_word
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
 _FAILOVER_SNAPSHOTS = 4
@@ -230,13 +231,13 @@ class Snapshots:
             raise FailedPrecondition(
                 "cannot take a snapshot, a clone or a backup: the volume is still being restored from a backup",
                 where=where,
-                todo=f"Retry when the restore has finished. To see its progress: curve volume show {where}",
+                todo=f"Retry when the restore has finished. To see its progress: curve volume show {shell_word(where)}",
             )
         if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME + (_FAILOVER_SNAPSHOTS if holder else 0):
             raise FailedPrecondition(
                 f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
                 where=where,
-                todo=f"Delete some of them. To list them: curve snapshot list {where}",
+                todo=f"Delete some of them. To list them: curve snapshot list {shell_word(where)}",
             )
         return entry
 

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import FindingRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.untrusted import shell_word
 
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
@@ -64,8 +65,8 @@ def volume_found(volume: int, path: str) -> FindingRecord:
     """Return the finding that tells an administrator that a metadata restore put a volume at `path` in /lost+found."""
     text = (
         f"volume {volume} is now {path}, because its path is taken, or was recorded only in copysets that were "
-        f"skipped. To keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete "
-        f"{volume}"
+        f"skipped. To keep it: curve metadata adopt {shell_word(volume)} PATH --size SIZE. To remove it: curve volume "
+        f"delete {shell_word(volume)}"
     )
     return FindingRecord(kind=VOLUME, id=volume, message=text)
 
@@ -96,7 +97,7 @@ def pool_found(pool: int, name: str) -> FindingRecord:
 def chunkserver_gone(chunkserver: int, name: str) -> FindingRecord:
     text = (
         f"{name} sends no heartbeats and holds no copysets. If it was retired after the backup, retire it again: "
-        f"curve chunkserver drain {chunkserver}"
+        f"curve chunkserver drain {shell_word(chunkserver)}"
     )
     return FindingRecord(kind="chunkserver_gone", id=chunkserver, message=text)
 
@@ -111,8 +112,8 @@ def filesystem_found(
 ) -> FindingRecord:
     text = (
         f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
-        f"curve metadata adopt-fs {filesystem} NAME --store STORE. To remove it, adopt it and then run curve fs "
-        "delete"
+        f"curve metadata adopt-fs {shell_word(filesystem)} NAME --store STORE. To remove it, adopt it and then run "
+        "curve fs delete"
     )
     return FindingRecord(
         kind=FILESYSTEM,

@@ -16,6 +16,7 @@ import msgspec
 
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import ChunkServerRecord
+from curve_storage.untrusted import shell_word
 
 _STORE_INTERVAL_MS: Final = 1_800_000
 """The disk age in etcd is updated when the chunkserver reports one that is this many milliseconds greater."""
@@ -42,6 +43,6 @@ def check_not_rolled_back(record: ChunkServerRecord, kept_ms: int) -> None:
             "snapshot or a copy, and has lost acknowledged writes",
             where=record.address,
             todo="Empty its data directory so that it joins as a new chunkserver, then replace the old one: "
-            f"curve chunkserver drain {record.id}. Only if no other replica is left: curve chunkserver "
-            f"activate {record.id}",
+            f"curve chunkserver drain {shell_word(record.id)}. Only if no other replica is left: curve chunkserver "
+            f"activate {shell_word(record.id)}",
         )

@@ -26,6 +26,7 @@ from curve_storage.mds.view import local_disks
 from curve_storage.mds.view.builder import READWRITE, RETIRED
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.model.pool_names import is_local_pool
+from curve_storage.untrusted import shell_word
 
 _POLL_SECONDS = 0.05
 
@@ -70,7 +71,7 @@ def check_abandonable(context: MdsContext, pool: PoolRecord) -> str:
     raise FailedPrecondition(
         "cannot abandon the pool: all its disks work",
         where=where,
-        todo=f"To remove it anyway, delete its volumes and run: curve pool delete {pool.name}",
+        todo=f"To remove it anyway, delete its volumes and run: curve pool delete {shell_word(pool.name)}",
     )
 
 

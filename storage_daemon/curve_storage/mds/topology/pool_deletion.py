@@ -15,6 +15,7 @@ from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.view.open_pools import OpenPools
+from curve_storage.untrusted import shell_word
 
 
 class PoolDeletion:
@@ -70,7 +71,7 @@ class PoolDeletion:
                 f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
                 f"{volumes[0].original_path or tables.path(volumes[0])}",
                 where=where,
-                todo=f"If its disk is permanently lost: curve pool abandon {pool.name}"
+                todo=f"If its disk is permanently lost: curve pool abandon {shell_word(pool.name)}"
                 if context.describe_local_losses(pool)
                 else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
             )
@@ -91,7 +92,7 @@ class PoolDeletion:
             raise InUse(
                 f"cannot delete the pool: it holds the metadata of the file system {names[0]}",
                 where=where,
-                todo=f"Delete its file systems first: curve fs delete {names[0]}",
+                todo=f"Delete its file systems first: curve fs delete {shell_word(names[0])}",
             )
 
 

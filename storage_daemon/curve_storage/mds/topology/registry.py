@@ -35,6 +35,7 @@ from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_ch
 from curve_storage.mds.view.reports import ServerReport
 from curve_storage.model.feature_level import OLDEST
 from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL, is_local_pool, split_pool_name
+from curve_storage.untrusted import shell_word
 
 DEFAULT_REPLICAS = 3
 _SKIPPED_IDS = 1000
@@ -228,8 +229,8 @@ class TopologyRegistry:
                 f"the disk of daemon {record.id} belongs to pool {record.pool} and cannot change to pool "
                 f"{registration.pool_or_default}",
                 where=registration.address,
-                todo=f"Set its pool back. To move the disk, run `curve chunkserver drain {record.id}`, and empty its "
-                "data directory when it is retired",
+                todo=f"Set its pool back. To move the disk, run `curve chunkserver drain {shell_word(record.id)}`, and "
+                "empty its data directory when it is retired",
             )
         changed = msgspec.structs.replace(
             record,
@@ -379,7 +380,7 @@ class TopologyRegistry:
                 raise FailedPrecondition(
                     f"chunkserver {chunkserver} still holds {copysets} copysets",
                     where=record.address,
-                    todo=f"Run `curve chunkserver drain {record.id}` and wait until it is empty",
+                    todo=f"Run `curve chunkserver drain {shell_word(record.id)}` and wait until it is empty",
                 )
             if admin == RETIRED and pending_moves.reports_missing(self._context, chunkserver):
                 raise Unavailable(
@@ -392,7 +393,7 @@ class TopologyRegistry:
                 raise FailedPrecondition(
                     f"a copyset is being moved to chunkserver {chunkserver}",
                     where=record.address,
-                    todo=f"Run `curve chunkserver drain {record.id}`: it is retired when it is empty",
+                    todo=f"Run `curve chunkserver drain {shell_word(record.id)}`: it is retired when it is empty",
                 )
             if admin not in (READWRITE, PENDING, RETIRED):
                 raise InvalidArgument(
@@ -413,7 +414,7 @@ class TopologyRegistry:
             raise FailedPrecondition(
                 f"cannot drain chunkserver {record.id}: it is out of service, and has the only replica of its data",
                 where=record.address,
-                todo=f"Start it. If its disk is permanently lost: curve pool abandon {record.pool}",
+                todo=f"Start it. If its disk is permanently lost: curve pool abandon {shell_word(record.pool)}",
             )
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
         immovable = copyset_balance.find_immovable(view, record.id)
@@ -433,7 +434,7 @@ class TopologyRegistry:
             f"{len(immovable)} of its copysets",
             where=record.address,
             todo=f"Add or start a {kind} in {place}. To let the drain wait for one, run: "
-            f"curve chunkserver drain {record.id} --force",
+            f"curve chunkserver drain {shell_word(record.id)} --force",
         )
 
     async def retire_drained(self) -> list[int]:
@@ -506,7 +507,8 @@ class TopologyRegistry:
                     raise FailedPrecondition(
                         "the pool is being deleted",
                         where=name,
-                        todo=f"Finish that first: curve pool {'abandon' if pool.abandoned else 'delete'} {name}",
+                        todo=f"Finish that first: curve pool {'abandon' if pool.abandoned else 'delete'} "
+                        f"{shell_word(name)}",
                     )
                 self._check_same(pool, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from curve_storage.mds.state.records import CopysetRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState
+from curve_storage.untrusted import shell_word
 
 
 def describe_failure(monitor: ClusterMonitor, disk: int, now: float) -> str:
@@ -83,5 +84,8 @@ def suggest_abandoning(tables: Tables, monitor: ClusterMonitor, now: float) -> s
     """
     for pool in tables.pools.values():
         if describe_pool_losses(tables, monitor, pool, now):
-            return f". If a local disk is permanently lost, give up its volumes first: curve pool abandon {pool.name}"
+            return (
+                ". If a local disk is permanently lost, give up its volumes first: curve pool abandon "
+                f"{shell_word(pool.name)}"
+            )
     return ""

@@ -10,6 +10,7 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import BLOCK, PoolRecord
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.model.pool_names import split_pool_name
+from curve_storage.untrusted import shell_word
 
 
 class OpenPools:
@@ -41,7 +42,11 @@ class OpenPools:
         if pool is None:
             names = {f"{split_pool_name(p.name)[0]}@NODE" if p.is_local else p.name for p in self.block_pools()}
             known = ", ".join(sorted(names))
-            hint = f"Create it, or use one of: {known}" if known else f"Create it first: curve pool create {name}"
+            hint = (
+                f"Create it, or use one of: {known}"
+                if known
+                else f"Create it first: curve pool create {shell_word(name)}"
+            )
             raise FailedPrecondition(f"there is no pool {name!r} for volumes", where=f"pool {name}", todo=hint)
         return pool
 

@@ -29,6 +29,7 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import standby
 from curve_storage.model.holder import Holder, NodeHolder, describe_holder, get_node_name
+from curve_storage.untrusted import shell_word
 from curve_storage.wire.token import volume_scope
 
 _MAX_REMEMBERED_HOSTS = 8
@@ -94,7 +95,7 @@ def _in_use_error(holder: Holder, where: str) -> InUse:
     return InUse(
         f"the volume is attached to {describe_holder(holder)}",
         where=where,
-        todo=f"{remedy}, fence it and take the volume over: curve volume attach {where} --force",
+        todo=f"{remedy}, fence it and take the volume over: curve volume attach {shell_word(where)} --force",
     )
 
 
@@ -152,7 +153,7 @@ class Attachments:
                         f"the volume is attached to {describe_holder(holder)} "
                         f"{'read-only' if entry.read_only_attach else 'for writing'} already",
                         where=where,
-                        todo=f"Detach it first: curve volume detach {where}",
+                        todo=f"Detach it first: curve volume detach {shell_word(where)}",
                     )
                 return await self.fence(entry, timeout)
             previous = entry.holder

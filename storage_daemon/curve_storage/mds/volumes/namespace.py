@@ -31,6 +31,7 @@ from curve_storage.model.holder import describe_holder
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.untrusted import shell_word
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
 TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)
@@ -98,7 +99,9 @@ class Namespace:
             raise NotFound(
                 "the volume was deleted" + (" and is being removed" if entry.status == DELETING else ""),
                 where=entry.original_path,
-                todo="" if entry.status == DELETING else f"To recover it: curve volume recover {entry.original_path}",
+                todo=""
+                if entry.status == DELETING
+                else f"To recover it: curve volume recover {shell_word(entry.original_path)}",
             )
         return entry
 
@@ -244,7 +247,9 @@ class Namespace:
             if child is None:
                 if not create:
                     raise NotFound(
-                        "the directory does not exist", where=path, todo=f"Create it: curve volume mkdir {path}"
+                        "the directory does not exist",
+                        where=path,
+                        todo=f"Create it: curve volume mkdir {shell_word(path)}",
                     )
                 child = await self._ensure_directory(parent, name, path, owner)
             if not child.directory:
@@ -314,7 +319,8 @@ class Namespace:
                 raise FailedPrecondition(
                     "the volume that had this path is in the trash",
                     where=path,
-                    todo=f"To delete it permanently, use its ID: curve volume delete {deleted[-1].id} --force",
+                    todo=f"To delete it permanently, use its ID: curve volume delete {shell_word(deleted[-1].id)} "
+                    "--force",
                 )
             # This is a retry of a deletion that has already succeeded.
             return
@@ -353,7 +359,8 @@ class Namespace:
                 raise InUse(
                     f"cannot delete the volume: it has the snapshot {tables.snapshot_name(snapshot)}",
                     where=where,
-                    todo=f"Delete its snapshots first, or keep them: curve volume delete {where} --keep-snapshots",
+                    todo=f"Delete its snapshots first, or keep them: curve volume delete {shell_word(where)} "
+                    "--keep-snapshots",
                 )
 
     def check_unused(self, entry: EntryRecord, where: str) -> None:
@@ -363,7 +370,7 @@ class Namespace:
             raise InUse(
                 f"the volume is attached to {', '.join(map(describe_holder, entry.holders))}",
                 where=where,
-                todo=f"Detach it there first, or release it: curve volume release {where}",
+                todo=f"Detach it there first, or release it: curve volume release {shell_word(where)}",
             )
         writers = self._sessions.live_writers(entry.id)
         if writers:

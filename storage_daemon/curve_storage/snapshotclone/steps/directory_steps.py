@@ -44,6 +44,7 @@ from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_packer import Origin, Packer, Part
 from curve_storage.snapshotclone.store.format import BackupHeader, SourcePiece
 from curve_storage.telemetry import logs, metrics
+from curve_storage.untrusted import shell_word
 
 _PARALLEL_OBJECTS = 16
 
@@ -83,7 +84,8 @@ async def describe_source(context: TermContext, path: str, snapshot_name: str) -
         raise InvalidArgument(
             "cannot back up a whole file system without a snapshot of it",
             where=filesystem,
-            todo=f"Take one with `curve fs snapshot create`, and run: curve backup create {filesystem}@SNAPSHOT",
+            todo="Take one with `curve fs snapshot create`, and run: curve backup create "
+            f"{shell_word(filesystem)}@SNAPSHOT",
         )
     async with admin_access(context.cluster, filesystem) as (grant, metadata):
         if not snapshot_name:
@@ -116,7 +118,7 @@ def _find_tree(snapshot: Snapshot, path: str) -> SnapshotTree:
     raise NotFound(
         f"the snapshot {snapshot.name!r} does not contain this directory",
         where=path,
-        todo=f"See `curve fs snapshot list {filesystem}`",
+        todo=f"See `curve fs snapshot list {shell_word(filesystem)}`",
     )
 
 

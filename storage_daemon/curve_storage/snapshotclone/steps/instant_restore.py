@@ -38,6 +38,7 @@ from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
+from curve_storage.untrusted import shell_word
 
 FETCH_WAIT_SECONDS = 2.0
 """How long a request for blocks is kept waiting. The download continues, and the client repeats the request."""
@@ -478,7 +479,10 @@ class Restorer:
 
     def _advise_partial(self) -> str:
         task = self._run.task
-        return f"accept zeros for what is lost: curve backup restore {task.source.id} {task.target.path} --partial"
+        return (
+            f"accept zeros for what is lost: curve backup restore {shell_word(task.source.id)} "
+            f"{shell_word(task.target.path)} --partial"
+        )
 
 
 def _find_ranges(numbers: Sequence[int]) -> list[range]:

@@ -43,6 +43,7 @@ from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks.catalog import Catalog, error_message
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
 from curve_storage.units import format_size
+from curve_storage.untrusted import shell_word
 
 _MAX_NAME_BYTES = 255
 _MAX_RECORD_BYTES = format.MAX_HEADER_BYTES // 2
@@ -152,7 +153,7 @@ class Manager:
                         f"cannot delete the backup: a {task.kind} task is reading it",
                         where=reference,
                         todo="Wait for the task"
-                        + (" to finish" if task.instant else f", or run: curve backup cancel {task.id}"),
+                        + (" to finish" if task.instant else f", or run: curve backup cancel {shell_word(task.id)}"),
                     )
             if backup.id not in self.context.table.tasks:
                 return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
@@ -362,7 +363,7 @@ class Manager:
                 raise Unavailable(
                     f"the {task.kind} has not started yet" + (f": {waiting.what}" if waiting else ""),
                     where=f"task {task_id}",
-                    todo=f"Repeat the request to keep waiting, or run: curve backup cancel {task_id}",
+                    todo=f"Repeat the request to keep waiting, or run: curve backup cancel {shell_word(task_id)}",
                 )
             await asyncio.sleep(0.02)
         return task

@@ -15,6 +15,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument
 from curve_storage.proto import filesystems_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
+from curve_storage.untrusted import shell_word
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.cache_gc import RetainedCacheCollector
@@ -121,7 +122,7 @@ class MountRegistry:
                     raise FailedPrecondition(
                         f"cannot mount at this path: {existing.state.filesystem} is mounted there{how}",
                         where=path,
-                        todo=f"Unmount it first: curve fs umount {path}",
+                        todo=f"Unmount it first: curve fs umount {shell_word(path)}",
                     )
                 return existing
         mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))

@@ -18,6 +18,7 @@ from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs
+from curve_storage.untrusted import shell_word
 from curve_storage.wire.channel import ChannelPool
 
 _MIN_RENEW_INTERVAL = 0.1
@@ -112,7 +113,7 @@ class AccessGrant:
             raise Unavailable(
                 "the S3 options of this store are not known",
                 where=location,
-                todo=f"If etcd was restored, run `curve fs set-store {self.where} --store-id ID`",
+                todo=f"If etcd was restored, run `curve fs set-store {shell_word(self.where)} --store-id ID`",
             )
         address = location or self.filesystem.store
         if (server := server_of(address)) is None:
