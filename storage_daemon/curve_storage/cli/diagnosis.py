@@ -1,4 +1,8 @@
-"""The options and the output that the diagnostic commands of `curve` and `kubectl curve` share."""
+"""The options and the output that the diagnostic commands of `curve` and `kubectl curve` share.
+
+Scripts can tell the result from the exit status: 8 for a critical problem, 9 for one that is not critical, 10 if there
+are only problems of single PVCs (the scope CLAIM), and 4 if the state could not be determined.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,8 @@ def show_protection(state: ClusterState, is_wanted: Callable[[str], bool], subje
     Otherwise, raises Unavailable if the protection of one is unknown.
     """
     rows = [row for row in protection.assess_protection(state) if is_wanted(row.name)]
+    # `gap` says why the list of PVCs is incomplete, if it is. A missing PVC may then exist after all, and an empty
+    # table would be misleading.
     gap = protection.find_listing_gap(state)
     if subject and not (rows or gap):
         raise NotFound(f"cannot assess the protection of {subject}: it has no volume in this Curve cluster")

@@ -360,6 +360,8 @@ class CopysetClient:
             # Retry, because the server is repairing the corrupt block from another replica.
             decision = RetryDecision.WAIT
         match decision:
+            # This client has ended the attempt itself, and the route already names the new target. The error is an
+            # Unavailable, so this case must come first, or it would count as a failed connection to the server.
             case _ if isinstance(error, _LeaderChanged):
                 return
             case RetryDecision.REPEAT:
@@ -417,6 +419,7 @@ class CopysetClient:
                 return
             pending.redirects = 0
         elif pending.route.leader == pending.member_id:
+            # The cached leader has denied that it leads, and has named no usable successor.
             pending.route.leader = 0
         await self._find_leader(pending, error)
 
@@ -443,6 +446,8 @@ class CopysetClient:
             if self.fatal_error is not None:
                 raise self.fatal_error from refused
             error = refused
+        # A new token normally helps at once. If new ones are rejected too, retrying without a pause would flood the
+        # MDS.
         if self._session.token != token and pending.attempts <= 2:
             return
         await self._wait(pending, error, f"a capability token: {error}")

@@ -51,6 +51,7 @@ async def load(
         try:
             await mds.metadata.Restore(request, timeout=_LOAD_TIMEOUT)
             return
+        # The uploaded pairs are only in the memory of the MDS leader, so upload them again after a failover.
         except Aborted:
             if not attempts_left:
                 raise

@@ -1,4 +1,9 @@
-"""Track which servers respond, so that requests temporarily avoid those that time out or refuse connections."""
+"""Track which servers respond, so that requests temporarily avoid those that time out or refuse connections.
+
+Two things are tracked for each address. Failed *requests* make a server *avoided*, so that requests go to other members
+of its copysets for a while. Failed *probes*, the queries of a leader search, measure how long it has been unreachable,
+from which `reachability` decides to ask for another leader. A server that is merely slow still answers probes.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The member list comes from the MDS, and the leader from the members themselves. After a failed attempt, a single search
 per copyset serves all waiting requests. It queries the members, trusts the reply with the highest Raft term, and
 periodically refreshes the member list. While the MDS is unavailable, the cached list is used.
+
+A server is *avoided* for a few seconds after it has timed out or refused a connection (see `peer_health`). Each open
+volume or mount has its own `ChannelPool`, whose connections carry its token, so callers pass the pool to query through.
 """
 
 from __future__ import annotations
@@ -144,6 +147,7 @@ class Router:
         that timeout. An old address that still works is kept, because the MDS's information may be stale or restored
         from a backup.
         """
+        # `reachability.pools` has the pools that are still open. A query through a closed one would prove nothing.
         if pool in self.reachability.pools and await self._query_leader(source_route, member_id, old, pool) is None:
             for route in list(self._routes.values()):
                 if route.members.get(member_id) == old:
@@ -184,6 +188,7 @@ class Router:
         if route.leader != before:
             self._notify(route)
         elif named and route.leader not in reached:
+            # The others still name a leader that has not replied to this client, which suggests a partial partition.
             self._background.spawn(
                 self.reachability.on_search_result(route, reached, pool, lambda pool: self._probe_members(route, pool))
             )

@@ -39,8 +39,10 @@ class RaftConfig:
     """Seconds without requests after which a group hibernates (suspends its heartbeats); 0 disables hibernation."""
     max_append_bytes: int = MiB
     max_append_entries: int = 1024
+    """With `max_append_bytes`, the limit for one append message. A single entry may be larger."""
     max_inflight_bytes: int = 8 * MiB
     max_inflight_messages: int = 256
+    """With `max_inflight_bytes`, the limit for the appends that one follower has not acknowledged yet."""
     max_apply_bytes: int = 4 * MiB
     max_apply_entries: int = MAX_APPLY_ENTRIES
     """The maximum number of log entries in one batch to apply.
@@ -115,6 +117,7 @@ class ConsensusConfig:
     raft: RaftConfig = RaftConfig()
     log: LogConfig = LogConfig()
     tick: float = 0.04
+    """The minimum seconds between two runs of the host's timer, and so the resolution of all Raft timeouts."""
     max_queued_requests: int = 8192
     """Limit for unfinished proposals of all groups together. Further proposals fail with Overloaded."""
     max_queued_bytes: int = 128 * MiB

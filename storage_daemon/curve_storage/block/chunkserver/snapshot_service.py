@@ -2,6 +2,13 @@
 
 Most requests come from the MDS and are simply proposed to Raft; `copyset.layer_commands` applies them. A *cut* takes or
 deletes snapshots of a volume. The *facts* of a volume are a copy of its description, for a restore of the metadata.
+
+Snapshots are identified by numbers. A volume's *sequence number* (`sn`) is greater than those of all its existing
+(`live`) snapshots. The blocks of a chunk that are written after a snapshot go to a new file, a *layer*, whose *birth*
+is the sequence number at that time. A chunk's layers form its *stack*, and the stack of a cloned chunk also names its
+*origin*, from which it reads all other blocks. Sets of blocks are integers with one bit for each block.
+
+A *read barrier* waits until this replica has confirmed that it leads and has applied all committed entries.
 """
 
 from __future__ import annotations
@@ -103,7 +110,11 @@ class SnapshotService:
                 "must be greater than all its snapshots",
                 where=f"volume {meta.volume}",
             )
+        # The random stamp tells this cut from one with the same numbers after the disks were reverted to an earlier
+        # state. The leader chooses it, so that all replicas store the same one.
         await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
+        # All replicas must agree on which chunks have data from before the first snapshot. They cannot each consult
+        # their own files, because they free emptied ones at different times, so the leader proposes its list.
         cuts = copyset.layers.volumes.get(meta.volume)
         if cuts is not None and cuts.older_chunks is None:
             await self._propose(copyset, survey(copyset, meta.volume))
@@ -135,7 +146,8 @@ class SnapshotService:
         return LayerStatus(sum(stack.origin is not None for stack in stacks), dict(+sizes))
 
     async def _usage(self, copyset: Copyset, meta: VolumeRequest) -> dict[int, VolumeUsage]:
-        # The periodic request for all volumes takes no barrier, because that would wake every idle copyset.
+        # The periodic request for all volumes (volume 0) takes no barrier, because that would wake every idle copyset.
+        # The exception is a new leader that has not applied an entry of its own term yet, and may be far behind.
         if meta.volume or copyset.applied_term != copyset.term:
             await self._host.read_barrier(meta.group)
         return await usage.measure(copyset, meta.volume)
@@ -154,7 +166,8 @@ class SnapshotService:
             self._chunks.check_chunk(copyset, chunk, meta.volume)
             copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
             changes.append(chunk_changes(copyset, chunk, meta.volume, meta.base, meta.snapshot))
-        # A repair may have changed the files to what a peer has after the deletion of one of the snapshots.
+        # Check last that both snapshots still exist. During the loop, a repair may have fetched blocks from a peer that
+        # had already deleted one of them, which would make the result wrong. The barrier reveals such a deletion.
         await self._host.read_barrier(meta.group)
         for snapshot in (meta.base, meta.snapshot):
             if snapshot is not None and not copyset.layers.has_view(meta.volume, snapshot):
@@ -167,6 +180,7 @@ def survey(copyset: Copyset, volume: int) -> layer_commands.Survey:
 
     The copyset's `LayerTable` must already track the volume's changes.
     """
+    # Include the chunks whose writes still wait in memory for disk space, and those whose owner is unknown.
     owner_of = copyset.allocations.volumes.get
     files = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if owner_of(file, volume) == volume}
     return layer_commands.Survey(volume, sorted(file for file in files if not is_layer(file)))

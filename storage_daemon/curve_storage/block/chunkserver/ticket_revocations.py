@@ -8,6 +8,10 @@ of its issuer's next mutation. It is revoked by a discard in its chunk at or aft
 
 Only the leader remembers discards, in memory. Where it does not know them, as after an election, it assumes that the
 latest applied mutation discarded every chunk. That only makes some readers ask for new tickets.
+
+For example, within one epoch and generation, a ticket is issued when the next mutation is number 8. A discard of its
+chunk with the number 7 came before the ticket and does not affect it, whereas one with 8 or more revokes it. A new
+leader that has applied the mutations up to 9 refuses the ticket too, because 8 or 9 may have been such a discard.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ class TicketRevocations:
 
         Call this after the discard has been applied, and before it is acknowledged.
         """
+        # Until a ticket for the volume is checked, nothing need be recorded: `is_revoked` then assumes the worst.
         if (meta.group, meta.volume) in self._known_since:
             key = (meta.volume, meta.chunk)
             self._discards[key] = max(self._discards.get(key, _NEVER), (meta.epoch, meta.generation, meta.seq))
@@ -59,6 +64,7 @@ class TicketRevocations:
         return issued <= unknown_until or issued <= self._discards.get((ticket.volume, ticket.chunk), _NEVER)
 
     def _limit_size(self) -> None:
+        # Clearing both tables together is safe, because it has the same effect as an election.
         if len(self._known_since) + len(self._discards) >= MAX_RECORDS:
             self._known_since.clear()
             self._discards.clear()

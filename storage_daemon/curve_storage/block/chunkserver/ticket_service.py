@@ -3,6 +3,11 @@
 A *ticket* is a permit for one range of a chunk, which an object server signs for a mount. A read may name two
 *margins*: blocks directly before and after the requested data. The reply has only their checksums, with which the mount
 can verify a checksum that covers more than it has read.
+
+The object server may discard a range and reuse it for data that the mount must not see, which revokes the ticket (see
+`ticket_revocations`). Revocation is therefore checked on a leader that has applied every acknowledged discard, and with
+no `await` between that check and the reply. If the leader is not sure to be up to date, a *read barrier* waits until it
+is.
 """
 
 from __future__ import annotations
@@ -100,6 +105,8 @@ class TicketService:
 
     def _is_up_to_date(self, copyset: Copyset) -> bool:
         """Return whether this replica has certainly applied every acknowledged mutation."""
+        # A leader that has applied an entry of its own term has applied all those of its predecessors. The lease
+        # guarantees that it has no successor yet.
         return copyset.applied_term == copyset.term and self._host.lease_valid(copyset.group)
 
     def _authorize(self, request: Request) -> _Read:
@@ -143,6 +150,8 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
     file = meta.chunk
     start = meta.offset
     end = meta.offset + meta.length
+    # With snapshots, the current blocks of a chunk may be spread over several files (layers). The checksums are
+    # provided only if one file has all of the range. The reader takes `_NO_CHECKSUMS` to mean "unknown".
     if meta.volume in copyset.layers.volumes:
         blocks = mask_of(start - read.before, read.before + meta.length + read.after)
         places = locate(copyset, meta.chunk, meta.volume, PRESENT, blocks)
@@ -155,6 +164,7 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
         return _NO_CHECKSUMS
     before = combine_checksums(chunk.table[(start - read.before) // BLOCK_SIZE : start // BLOCK_SIZE])
     after = combine_checksums(chunk.table[end // BLOCK_SIZE : (end + read.after) // BLOCK_SIZE])
+    # A negative result means that one of the blocks has no checksum.
     return _NO_CHECKSUMS if before < 0 or after < 0 else MARGIN_CHECKSUMS.pack(before, after)
 
 

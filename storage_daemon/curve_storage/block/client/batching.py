@@ -7,6 +7,9 @@ copyset is in flight, unless enough have accumulated. A write to an idle copyset
 A batch holds requests of one kind for one copyset, and succeeds or fails as a whole. If it fails, its requests are
 retried individually through `DataPath`. Writes keep their sequence numbers, so each is still applied only once. A
 request that succeeds at the first attempt needs neither a task nor a future.
+
+The caller queues requests with `start_read` and `start_write`, and then calls `submit`. A write batch that `submit`
+holds back is sent when its copyset has no more writes in flight, or at the next pass of the request watchdog.
 """
 
 from __future__ import annotations
@@ -150,8 +153,11 @@ class BatchingDataPath(DataPath):
         calls = self.calls
         pending = PendingRequest(batch.kind, calls.route(group), None)
         if calls.fatal_error is not None or not calls.choose_target(pending):
+            # The volume is fenced or closed, or the copyset's members are not known yet. `DataPath` handles both.
             self._retry_individually(batch, None)
             return
+        # Only writes need these two numbers. `low` is the lowest sequence number of an unfinished write, below which
+        # the copyset may forget which writes it has applied. `sn` tells it which snapshots precede the writes.
         low = self.sequence(group).low if writes else 0
         batch.generation = session.generation
         parts = [
@@ -227,7 +233,8 @@ class BatchingDataPath(DataPath):
                     _WRITE, group, chunk, offset, length, request.payload, sequence, request.seq, failure
                 )
             else:
-                # The unrestored blocks may be those of another read in the batch.
+                # NotRestored means that some blocks are still in a backup, but they may be those of another read in the
+                # batch. Drop that error, so that this read waits for the restore only if it fails by itself.
                 is_own = failure is None or not isinstance(failure.error, NotRestored)
                 data = await self.read(group, chunk, offset, length, failure if is_own else None)
         except ChunkNotExist as error:

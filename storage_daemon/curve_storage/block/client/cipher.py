@@ -2,6 +2,9 @@
 
 The tweak is the number of a data unit in the volume. Setting it costs more than encrypting a block, so a unit has
 several blocks. XTS does not chain: a block within a unit is processed behind a prefix whose output is discarded.
+
+For example, a unit has 32 KiB, so the block at offset 40 KiB lies 8 KiB into unit 1. It is encrypted as the last third
+of a 12 KiB input. Its ciphertext depends only on its own data and position, so the first 8 KiB may be anything.
 """
 
 from __future__ import annotations

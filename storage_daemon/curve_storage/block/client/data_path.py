@@ -2,8 +2,11 @@
 
 A retried mutation keeps its sequence number, so it is applied only once, however often it arrives.
 
-Every attempt carries the newest snapshot sequence number that any copyset has reported. A write that follows one which
-missed a snapshot therefore misses it too, which makes the snapshot consistent across copysets.
+A mutation also carries `sn`, the volume's *snapshot* sequence number, which rises with each snapshot. Copysets take a
+snapshot at slightly different times. One that has taken it rejects a write with the old `sn` (OldSequence), and all
+attempts from then on carry the new one. A copyset that sees the new number early takes the snapshot before it applies
+the write. A write that follows one which is not in a snapshot is therefore not in it either, which makes the snapshot
+consistent across copysets.
 """
 
 from __future__ import annotations
@@ -110,11 +113,13 @@ class DataPath:
             sn = low = 0
             if sequence is not None:
                 if failed is not None:
+                    # The number changes only after a rejection for lack of space, if no attempt can have been applied.
                     attempts = attempts or RetryNumbering(sequence, seq)
                     seq = attempts.next_after(failed)
                     if isinstance(failed, OldSequence):
                         session.sn = max(session.sn, failed.sn)
                 sn = session.sn
+                # This is the lowest unfinished sequence number. The copyset may forget the mutations below it.
                 low = sequence.low
             return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, sn, seq, low)
 

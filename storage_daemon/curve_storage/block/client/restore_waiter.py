@@ -1,4 +1,9 @@
-"""Wait for the blocks that a read needs from a volume that is still being restored (see `wire.restores`)."""
+"""Wait for the blocks that a read needs from a volume that is still being restored (see `wire.restores`).
+
+Such a volume is usable before its data has been copied from the backup. A chunkserver fails a read of blocks that have
+not arrived with NotRestored. The reader then calls `RestoreWaiter.wait` and repeats the read, once. If that fails in
+the same way, waiting longer cannot help, so the second call of `wait` raises the error that the first one has returned.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ class RestoreWaiter:
         request = backups_pb2.FetchRequest(volume_id=self._session.volume_id, chunk=chunk, offset=offset, length=length)
         try:
             while (problem := await self._fetch(request)) is not None:
+                # The backup's copy of the blocks is lost. Any other problem is retried.
                 if isinstance(problem, Corruption):
                     return problem
                 await calls.pause(key, backoff.next(), deadline, f"data from the backup: {problem}", problem)

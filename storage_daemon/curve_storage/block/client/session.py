@@ -45,7 +45,8 @@ class VolumeSession:
     Attributes:
         epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request.
         generation: Distinguishes successive sessions within an epoch.
-        sn: The highest snapshot sequence number of the volume that the client knows. Every mutation carries it.
+        sn: The highest snapshot sequence number of the volume that the client knows. It rises with each snapshot. Every
+            mutation carries it, so that a chunkserver can tell which snapshots were taken before the mutation.
         token: The capability token for chunkservers. It is empty until the session is opened.
         cipher: The cipher of an encrypted volume, once the session has been opened.
         shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
@@ -72,7 +73,8 @@ class VolumeSession:
         self._rights = mds_pb2.RIGHTS_READ if read_only else mds_pb2.RIGHTS_READ_WRITE
         self._id = ""
         self._opener = secrets.randbits(64) or 1
-        # The attempt number lets the MDS recognize a delayed open request that a later one has superseded.
+        # With `_opener`, a random ID of this client, the attempt number lets the MDS reject a delayed open request. It
+        # would otherwise fence the session that a later attempt has opened.
         self._attempt = 0
         self._ttl = 30.0
         self._renewal: asyncio.Task[None] | None = None
@@ -150,6 +152,7 @@ class VolumeSession:
             timeout=timeout,
             wait_for_ready=wait_for_ready,
         )
+        # A token contains its expiry time, so each renewal brings a different one.
         if reply.token and reply.token != self.token:
             # Open connections send the new token with their next request.
             self.token = reply.token

@@ -9,6 +9,10 @@ refused, its earlier attempts can therefore no longer be applied.
 
 In this module, a *session* is the `BlockVolume` of one epoch. Ownership is either *explicit*, and changes only through
 `acquire`, or *automatic*, in which case a node asks for it whenever it has something to write.
+
+An *attachment* is one node's right to use the volume. It is identified by the epoch in which it began, and outlives the
+later epochs. The end of a session is therefore routine, and `_serve_epoch` opens the next one. Only the end of the
+attachment, or `close`, is final (`_final_error`). The volume's *holder* is the node of its owner.
 """
 
 from __future__ import annotations
@@ -223,6 +227,8 @@ class SharedVolume:
                     todo=f"Take ownership first: curve volume acquire {shell_word(self.path)}",
                 )
             if session.read_only:
+                # Ownership is automatic here. Once it has been granted, the loop continues with a session that can
+                # write.
                 await self._take_turn(session)
                 continue
             try:
@@ -255,6 +261,7 @@ class SharedVolume:
             async with asyncio.timeout(timeout), self._acquiring:
                 while not await self._request_ownership(await self.wait_for_session()):
                     pass
+                # The session of the new epoch opens only after all copysets have fenced the previous owner.
                 await self.wait_for_session()
         except TimeoutError:
             raise DeadlineExceeded(
@@ -266,6 +273,9 @@ class SharedVolume:
     async def _take_turn(self, session: BlockVolume) -> None:
         """Wait for the end of the owner's turn, then ask for ownership. Do nothing if `session` has ended by then."""
         async with self._acquiring:
+            # The owner's turn is counted from when this node opened its session in the owner's epoch. A volume without
+            # an owner can be taken at once. Another write may have ended the session while this one waited for the
+            # lock.
             if not session.fenced and holder_messages.is_held(self._volume):
                 await asyncio.sleep(max(0.0, self._opened_at + MIN_TURN_SECONDS - self._cluster.clock.monotonic()))
             if not session.fenced:
@@ -279,6 +289,7 @@ class SharedVolume:
         try:
             await self._cluster.mds.namespace.AcquireVolume(request, timeout=OPEN_TIMEOUT)
         except Fenced:
+            # The epoch has already ended. Give up its session, so that the request is repeated in the current one.
             session.abandon()
             return False
         except CurveError as error:
@@ -316,7 +327,8 @@ class SharedVolume:
         session = await self._open_session()
         if session is None:
             raise StopRepeating
-        # `is_owner` still describes the previous session.
+        # `is_owner` still describes the previous session, so this is true if an owner has become a reader or vice
+        # versa.
         if self.is_owner == session.read_only:
             _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
         if self._session is not None:
@@ -329,6 +341,7 @@ class SharedVolume:
         self._session_changed.set()
         ended = asyncio.Event()
         session.on_fenced(ended.set)
+        # An epoch may last indefinitely, so this wait must not count as a stuck background task.
         with idle():
             await ended.wait()
 
@@ -354,7 +367,7 @@ class SharedVolume:
             BlockVolume.open, self._cluster, volume_id=volume.id, epoch=volume.epoch, shared_node=node
         )
         if volume.holder == holder_messages.for_node(node):
-            # The owner may be another machine with the same node name.
+            # The MDS refuses if the owner is another machine with the same node name. This one is then a reader.
             with suppress(PermissionDenied):
                 return await open_volume()
         return await open_volume(read_only=True)

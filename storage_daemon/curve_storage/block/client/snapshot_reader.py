@@ -1,4 +1,12 @@
-"""Read a snapshot of a volume, and list the blocks that it contains or that changed since an older snapshot."""
+"""Read a snapshot of a volume, and list the blocks that it contains or that changed since an older snapshot.
+
+A snapshot is identified by its volume and its *snapshot number* (`sn`), which rises with each snapshot of the volume.
+The older snapshot of a comparison is the *base*. The MDS says which chunks make up each segment of a snapshot, and
+issues the access token. The data and the bitmaps of changed blocks come from the leaders of the chunks' copysets.
+
+A chunkserver can compare two snapshots only within one chunk. A rollback gives a segment other chunks, so the result
+may then include blocks that have not changed. It never omits one that has.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +93,7 @@ class SnapshotReader:
         self.size = opened.snapshot.size
         self.where = f"{self.snapshot.volume_path}@{self.snapshot.name}"
         self.token = opened.token
+        # `AccessSession` requires this attribute. Only a writer's generation ever changes.
         self.generation = 0
         self._cluster = cluster
         self._timeout = timeout
@@ -153,6 +162,7 @@ class SnapshotReader:
                 self._cipher = VolumeCipher((await self._reopen(with_key=True, timeout=self._timeout)).data_key)
             except NotFound as error:
                 raise self._gone() from error
+        # Split the range at multiples of `_READ_SIZE`, so that no piece crosses the end of a chunk.
         starts = range(offset - offset % _READ_SIZE, end, _READ_SIZE) if length else range(0)
         pieces: list[Buffer] = []
         for at in range(0, len(starts), _CONCURRENT_READS):
@@ -266,6 +276,8 @@ class SnapshotReader:
             request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids, base_sn)
             reply = await self._call(MessageType.CHANGED_BLOCKS, group, msgspec.msgpack.encode(request), ANY_LENGTH)
             found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
+        # A chunk's version is the snapshot number at its last change, and can be 0. Raising it to `born` keeps a chunk
+        # from having the same version as the one that was at its index before the segment was allocated or replaced.
         born = self._segments[segment].born
         return [
             ChunkChange(index, max(born, each.version), int.from_bytes(each.changed, "little"), each.chunk, each.stamp)

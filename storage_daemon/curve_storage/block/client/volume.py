@@ -7,6 +7,14 @@ decrypted on arrival.
 
 Overlapping writes that are in flight together may be applied in either order. A read that is concurrent with a write
 returns either the old or the new contents of each block, never a mixture.
+
+There are two ways to do I/O. The coroutines `read`, `write` and `discard` accept any range. `start_read` and
+`start_write` are a faster path for small, aligned requests, which `submit` sends in batches. Both find the chunk and
+its copyset (`group`) in the `SegmentMap`, which is filled from the MDS. The first write to a segment allocates it. An
+unallocated segment and a chunk that was never written read as zeros.
+
+The *session* is this client's record at the MDS. It identifies the writer by an *epoch*, which rises when the volume is
+attached elsewhere, and a *generation*, which rises each time that it is opened for writing within an epoch.
 """
 
 from __future__ import annotations
@@ -209,6 +217,7 @@ class BlockVolume:
                 return []
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
             route = self._calls.route(group)
+            # A discard of the chunk with this or a later sequence number revokes the ticket.
             seq = self._data.sequence(group).next
             if route.leader not in route.members:
                 return []
@@ -262,6 +271,7 @@ class BlockVolume:
             return False
         if self._cipher is not None:
             data = self._cipher.encrypt(offset, data)
+        # No exclusive lock exists, so there is nothing to wait for.
         key, _ = self._range_lock.acquire_shared(offset, offset + length)
 
         def ended(result: Buffer, error: BaseException | None) -> None:
@@ -317,7 +327,7 @@ class BlockVolume:
     def flushed(self) -> bool:
         """Whether `flush` can be skipped.
 
-        Completed writes are always durable, so it can until the volume is fenced or closed.
+        Completed writes are always durable, so `flush` only has to report that the volume is fenced or closed.
         """
         return self._calls.fatal_error is None
 
@@ -508,6 +518,8 @@ class BlockVolume:
             # Other requests may wait for the same lookup, so the cancellation of this one must not end it.
             return await asyncio.shield(task)
         except asyncio.CancelledError:
+            # If `close` has cancelled the lookup itself, report that the volume is closed. The caller's own task has
+            # not been cancelled.
             if task.cancelled() and self._calls.fatal_error is not None:
                 raise self._calls.fatal_error from None
             raise
@@ -515,6 +527,7 @@ class BlockVolume:
     async def _load_segment(self, index: int, allocate: bool) -> Chunks | None:
         """Fetch or allocate a segment, retrying while the MDS is unavailable."""
         session = self._session
+        # The key identifies this wait in the stall monitor, which reports what I/O is waiting for.
         key = self._calls.next_key()
         backoff = Backoff(0.02, 2.0)
         deadline = self._calls.deadline()

@@ -3,6 +3,10 @@
 A checkpoint syncs a group's state to its own files, after which the group no longer needs its older entries. All groups
 share the WAL, so a single group without a recent checkpoint can keep it full. The WAL is then *stalled*, and all writes
 wait. Entries that even a checkpoint cannot release are left to the `Relocator`.
+
+A checkpoint is *slow* if the state machine's `CheckpointPolicy` says that it can take long. Such a checkpoint runs in a
+task of its own, so that it does not delay those of the other groups. The WAL's `pool` holds its segment files: `limit`
+is how many it may have, `files` how many exist, and `free` those that are ready for use.
 """
 
 from __future__ import annotations
@@ -53,6 +57,7 @@ class Checkpointer:
         host = self._host
         engine = host.engine
         due: list[Group] = []
+        # If at least half of the WAL is still needed, checkpoint the groups that need its oldest segments.
         if self._relocation.due:
             due = [
                 group for group_id in engine.log.blocking_groups() if (group := engine.groups.get(group_id)) is not None
@@ -85,8 +90,9 @@ class Checkpointer:
         if self._relocation.due:
             await self._relocation.run()
             freed = self.release() or freed
-        # A batch in flight also counts: once it is durable its entries may be applied, and a checkpoint can then free
-        # space.
+        # Exceeding the WAL's size limit is the last resort, so first rule out that space is on its way: a segment has
+        # been released, is being erased or is ready, or a relocation is about to release one. A batch in flight
+        # (`syncing`) also counts: once it is durable its entries may be applied, and a checkpoint can then free space.
         space_expected = freed or self._segments.recycling or self._host.syncing or wal.pool.free or wal.relocating
         space_expected = space_expected or self._slow_checkpoint_will_free_space()
         if wal.stalled and not space_expected and wal.pool.files >= wal.pool.limit:
@@ -103,6 +109,7 @@ class Checkpointer:
         group = self._slow_group
         if group is None or group.raft is None or self._slow is None or self._slow.done():
             return False
+        # Compare what may be discarded after a checkpoint at the applied index with what may be discarded now.
         return group.log.releasable(group.raft.log.applied) > group.log.releasable()
 
     async def checkpoint(self, group: Group) -> None:
@@ -113,6 +120,7 @@ class Checkpointer:
             return
         group.checkpointing = True
         started = time.perf_counter()
+        # Reset the count first, because the commands that are applied meanwhile count towards the next checkpoint.
         group.applied_bytes = 0
         try:
             index = await host.disk_watchdog.track_maintenance(group.machine.checkpoint())

@@ -5,6 +5,12 @@ needs the data itself, so the leader must read it back before it sends such an e
 
 The event loop does not wait for these reads. The appends to the follower queue up behind them, in order, and Raft's
 flow control limits how many there are. Heartbeats pass the queue, so a slow read does not cost the leader its quorum.
+
+A later entry may have overwritten or deleted a payload, or the disk may have damaged it. `PayloadStore.load` then
+returns an *incomplete* command, which has the intact parts and names the missing ones. The follower stores the intact
+parts and marks the others as bad, so it never serves wrong data for them. They stay bad until it applies the later
+entry or repairs them from another replica. If no later entry explains the loss and the leader's may be the only copy,
+the command is not sent, and the leader's replica counts as damaged (see `_check_superseded`).
 """
 
 from __future__ import annotations
@@ -94,6 +100,8 @@ class PayloadLoader:
         store = group.payloads
         loaded = []
         for entry in message.entries or ():
+            # A group with external entries lacks a store only if its state machine is the placeholder for state that
+            # needs a newer version (see `version_halt`). Those entries stay external, so the message is dropped below.
             if entry.kind != EXTERNAL or store is None:
                 loaded.append(entry)
                 continue
@@ -105,7 +113,8 @@ class PayloadLoader:
                     await self._check_superseded(group, store, entry, missing_parts, message.term)
             loaded.append(LogEntry(entry.index, entry.term, COMMAND, header, payload))
         message.entries = loaded
-        # A new leader may have truncated the entries, after which their place can have been reused.
+        # Check the leadership again: a new leader may have truncated the entries during the read, and their place on
+        # the disk may hold other data by now. An entry that is still external is useless to another member.
         return self._leads(group, message.term) and not _has_external_entries(message)
 
     def _leads(self, group: Group, term: int) -> bool:
@@ -125,10 +134,12 @@ class PayloadLoader:
         Otherwise this may be the only copy, and the leader must not commit a write that nobody can read. After a
         restart, that applies to every entry after the checkpoint, because the leader does not know which are committed.
         """
+        # Scan the rest of the log, 1 MiB at a time, and clear the bit of each part that a later entry accounts for.
         next_index = entry.index + 1
         while missing_parts:
             # The replica's state can have changed during the previous read.
             raft = group.raft
+            # If it no longer leads, the caller drops the message, so there is nothing to check.
             if raft is None or not self._leads(group, term) or raft.log.applied >= entry.index:
                 return
             if next_index > raft.log.persisted:

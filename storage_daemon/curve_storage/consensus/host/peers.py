@@ -3,6 +3,14 @@
 Every frame proves that the sending process is alive, and an empty keepalive frame is sent when there is no other
 traffic. Hibernating groups rely on this instead of heartbeats. When their leader's process times out, they are woken
 with the time of its last frame, so their elections start as early as if they had never hibernated.
+
+A group *hibernates* when it is idle: its members suspend their heartbeats and election timers. A frame also carries the
+sender's *incarnation*, a number that rises with each restart, and its *notice*, a status word such as its free space.
+The engine is told of three events:
+
+- A peer has *restarted* if its incarnation has risen. Its leader leases are then void.
+- A peer has *timed out* if its frames have stopped. The hibernating groups that it leads are woken.
+- A peer is *suspected* if the connection to it is lost. The groups that it leads hold elections once its lease expires.
 """
 
 from __future__ import annotations
@@ -96,6 +104,7 @@ class Peers:
         if incarnation < peer.incarnation:
             return False
         if incarnation > peer.incarnation:
+            # The first frame from a peer only reveals its incarnation, and is no sign of a restart.
             if peer.incarnation:
                 self._engine.peer_restarted(member_id, now)
             peer.incarnation = incarnation
@@ -118,6 +127,7 @@ class Peers:
                     self._last_notices[peer.member_id] = self._notices.pop(peer.member_id)
                 elif self._last_notices and now - peer.last_seen > NOTICE_RETENTION_SECONDS:
                     self._last_notices.pop(peer.member_id, None)
+                # This is repeated at every tick, which is harmless: it affects only groups that still hibernate.
                 self._engine.peer_timed_out(peer.member_id, peer.last_seen, now)
 
     def due(self, now: float) -> float:

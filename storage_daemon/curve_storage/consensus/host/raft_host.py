@@ -9,6 +9,11 @@ Nothing polls. The only timer is set for the next election, heartbeat, keepalive
 To *flush* is to let the engine process all pending input (see `multiraft.engine`); it does not mean a disk sync. The
 *backlog* is the set of groups that had more committed entries than one flush may apply. The WAL is *stalled* while it
 is full. `consensus.api.ConsensusHost` documents the public methods.
+
+A *keepalive* is a frame without messages, which shows a peer that this process is alive (see `peers`). Every frame also
+carries the sender's *incarnation*, a number that rises with each restart, and its *notice*, a 16-bit status word in
+which a chunkserver reports its free space. `notice` supplies this server's word. `notices` has those of the live peers,
+and `last_notices` those of the peers that have gone silent.
 """
 
 from __future__ import annotations
@@ -127,6 +132,7 @@ class RaftHost:
         # Whether the engine has new input, and whether `_run_queued_flush` is scheduled on the event loop.
         self._flush_due = False
         self._flush_queued = False
+        # Whether a WAL batch is being written. There is at most one at a time.
         self.syncing = False
         self._loop: asyncio.AbstractEventLoop
         self._peers: Peers
@@ -195,6 +201,7 @@ class RaftHost:
             if group.raft is not None and group.raft.role is Role.LEADER:
                 group.raft.resign(now)
                 self.engine.mark_dirty(group)
+        # Send the resignations now, because nothing is flushed once `_running` is false.
         self._flush()
         self._running = False
         self._ticker.stop()
@@ -204,6 +211,7 @@ class RaftHost:
         self.engine.close(self._unavailable_error())
         self._sync.write_pending()
         await self.in_background(self._sync.stop)
+        # The end mark lets recovery tell damage from a torn write. The WAL is valid without it, so ignore a failure.
         with contextlib.suppress(CurveError):
             await self.in_background(self.engine.log.mark_end)
         self._maintenance.shutdown(wait=True)
@@ -262,9 +270,11 @@ class RaftHost:
         engine = self.engine
         now = self._monotonic()
         try:
+            # The engine dispatches before it applies entries. The second dispatch sends what it has produced since.
             if not engine.flush(now, self._dispatch, with_backlog):
                 self._queue_flush()
             self._dispatch()
+            # A full WAL needs maintenance at the next tick, whatever the deadlines of the groups are.
             due = now if engine.log.stalled else engine.due
             if self._ticker.is_late_for(due, now):
                 self._ticker.reschedule(now)
@@ -361,8 +371,9 @@ class RaftHost:
             return
         peer = self._peers.known[head.source]
         if not messages and not peer.lost_ticks and self._peers.is_keepalive_due(peer, now):
-            # Send our own keepalives now, which saves this process a separate wakeup. Skip this while reconnecting to
-            # the peer, because two ticks without a connection would mark it as suspected.
+            # The frame is a keepalive. Send our own now, which saves this process a separate wakeup. Skip this while
+            # the connection to the peer is down (`lost_ticks`): the extra tick would be the second without a
+            # connection, which makes the groups that the peer leads start their elections early although it is alive.
             self._ticker.tick_now()
         for message in messages:
             self.engine.step(message, now)
@@ -484,6 +495,7 @@ class RaftHost:
 
     def submit(self, group: int, header: bytes, payload: Buffer, on_complete: CompletionCallback) -> None:
         engine = self.engine
+        # The added byte ensures that no proposal has the size 0, by which `done` recognizes a read.
         size = len(header) + len(payload) + 1
         if not self._running:
             raise self._unavailable_error()

@@ -4,11 +4,17 @@ A group may need old entries even after a checkpoint: they may be uncommitted be
 be kept for a member that is receiving a snapshot. Rewriting them at the end of the WAL frees the old segments, which
 all groups share.
 
-Small amounts are relocated in a single batch. Large amounts are copied over many batches, but only if the WAL is
-nearly full and at least twice the copied size is freed.
-
 A *blocker* is a group that needs one of the oldest segments. The entries that are kept for the receiver of a snapshot
-are *pinned*. Dropping the pin is the last resort, because that member then needs another snapshot.
+are *pinned*. The checkpointer calls `Relocator.run`, which takes the first of these steps that applies to each blocker:
+
+1. If it needs few entries, *relocate* them: rewrite them all in one WAL batch, which must fit into one segment.
+2. If the WAL is nearly full and at least twice the copied size is freed, *copy* them over many batches and segments.
+   Other writes continue in between, and a final record makes the copies replace the originals.
+3. If it needs many entries and the WAL has at most one segment left, drop its pin. This is the last resort, because the
+   receiver then needs another snapshot.
+
+The WAL's `pool` holds its segment files: `limit` is how many it may have, `files` how many exist, and `free` those that
+are ready for use. The WAL is *stalled* while appends wait for a free file.
 """
 
 from __future__ import annotations
@@ -62,7 +68,7 @@ class Relocator:
                 await self._ensure_free_segment()
             await self._move(beyond_limit)
             self._failure_logged = False
-        # The next run continues where this one stopped, once there is space.
+        # The error is usually a lack of space. The next run continues where this one stopped.
         except CurveError as error:
             if not self._failure_logged:
                 log.warning(
@@ -70,8 +76,10 @@ class Relocator:
                 )
             self._failure_logged = True
             if beyond_limit:
+                # Not even an extra segment has helped, so only the last resort is left.
                 self._unpin()
         finally:
+            # `_ensure_free_segment` may have suspended the other appends.
             self._host.engine.log.allow_appends()
         self._host.schedule()
 
@@ -90,6 +98,7 @@ class Relocator:
         """Relocate the entries of the groups that need the oldest segments. Raises DiskFailed if there is no space."""
         host = self._host
         wal = host.engine.log
+        # Skip a group whose entries are already being moved, or may be released by a checkpoint in progress.
         blockers = [
             group
             for group_id in wal.blocking_groups()
@@ -99,12 +108,14 @@ class Relocator:
         ]
         size = host.config.log.segment_size
         total = sum(group.log.needed_bytes() for group in blockers)
-        # A group is moved in one batch if it fits into two thirds of a segment, and all blockers together take at most
-        # an eighth of the WAL. If they take more, that is done only in an emergency, within `budget`.
+        # Two limits decide whether a group is relocated in one batch. Its own entries must fit into one segment, with
+        # room to spare for the state records with which a segment begins. And all blockers together must take at most
+        # an eighth of the WAL, because relocating more would fill much of the space that it frees.
         max_batch_bytes = size * 2 // 3
         total_is_small = total <= wal.pool.limit * size // 8
-        # This may be the last segment that the WAL gets. Move as many groups as fit into it, even if others have not
-        # been checkpointed yet.
+        # In an emergency, the second limit is replaced by `budget`, the bytes that fit into one segment. The WAL is
+        # then at its size limit or its disk has no room for another file, so this segment may be the last that it gets.
+        # Taking the smallest groups first fits the most of them into it.
         budget = max_batch_bytes if beyond_limit or (wal.pool.creation_failed and wal.stalled) else 0
         if budget and not total_is_small:
             blockers.sort(key=lambda group: group.log.needed_bytes())
@@ -141,6 +152,8 @@ class Relocator:
     def _count_reclaimable_segments(self, blockers: list[Group]) -> int:
         """Return how many WAL segments become free if `blockers` are relocated and other groups checkpointed."""
         engine = self._host.engine
+        # Segments are freed oldest first, so count up to the first one that another group would still need after a
+        # checkpoint at its applied index. `segment.last` has the index of each group's last entry in the segment.
         for at, segment in enumerate(engine.log.segments):
             for group_id, last in segment.last.items():
                 group = engine.groups.get(group_id)
@@ -183,7 +196,8 @@ class Relocator:
                 if entries:
                     await self._ensure_free_segment()
             await self._wait_durable()
-        # All entries have been copied. Write the record that makes the copies replace the originals.
+        # All entries have been copied. Write the record that makes the copies replace the originals, unless there were
+        # none (`moves` is empty). The loop repeats only if that record needs another segment.
         while copying.moves and not copying.cancelled:
             if wal.end_copying(copying):
                 await self._wait_durable()
@@ -211,6 +225,7 @@ class Relocator:
         pool = self._host.engine.log.pool
         if pool.free:
             return
+        # A released file is being erased and will soon be free, so no new one is needed.
         if self._segments.recycling:
             await asyncio.sleep(_RETRY_DELAY_SECONDS)
             return
@@ -239,6 +254,9 @@ class Relocator:
         Raises Corruption if an entry is unreadable.
         """
         host = self._host
+        # The batch replaces the group's log from `first` on, so it must contain all entries up to the last one, and
+        # they must be durable. Read a large amount in the background first, then check what has changed in the
+        # meantime.
         entries: list[LogEntry] = []
         first = group.log.releasable() + 1
         if group.log.needed_bytes() > _MAX_STEP_BYTES:

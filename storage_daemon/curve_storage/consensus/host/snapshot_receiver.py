@@ -3,6 +3,10 @@
 An installation has three durable steps. The write-ahead log (WAL) records the pending snapshot, the state machine
 replaces its state, and the WAL records that the group's entries are discarded. The Raft core then continues from the
 snapshot. A crash at any point leaves either the old replica or the new one.
+
+A transfer consists of SNAPSHOT_BEGIN, numbered pieces and SNAPSHOT_COMMIT. The sender may repeat any of these after a
+broken connection. A group receives one transfer at a time. Until the commit, the pieces are only staged in the state
+machine's *sink*, whose `held` describes the data that the replica already has and that the sender may leave out.
 """
 
 from __future__ import annotations
@@ -110,6 +114,7 @@ class SnapshotReceiver:
         group = host.engine.group(begin.group)
         raft = host.engine.raft_of(begin.group)
         if not raft.needs_snapshot(begin.index, begin.term):
+            # The log has the snapshot's last entry, so the leader can continue with ordinary appends.
             return BeginReply(needed=False, commit=raft.log.match_without_snapshot(begin.index))
         if raft.role is Role.LEADER:
             raise Aborted(
@@ -119,6 +124,7 @@ class SnapshotReceiver:
             )
         running = self._incoming.get(begin.group)
         if running is not None:
+            # The same ID means that the sender is resuming its transfer after a broken connection.
             if running.begin.id == begin.id:
                 running.touched = host.clock.monotonic()
                 return BeginReply(needed=True, next=running.next, held=running.sink.held)
@@ -179,6 +185,7 @@ class SnapshotReceiver:
                     f"cannot commit the snapshot: only {incoming.next - 1} of {commit.pieces} pieces have arrived",
                     where=f"group {commit.group}",
                 )
+            # The sender has included later commands during the transfer, so the snapshot ends at a later index.
             if commit.advanced is not None:
                 incoming.begin = commit.advanced
                 incoming.membership = unpack_membership(commit.advanced.membership)
@@ -208,6 +215,8 @@ class SnapshotReceiver:
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
         if not engine.begin_install(group, begin.index, begin.term, incoming.membership, lambda: _resolve(begun)):
+            # The replica has caught up in the meantime, or cannot install a snapshot now. Report only the entries that
+            # it really has, so that the leader sends another snapshot if one is still needed.
             incoming.sink.abort()
             if group.raft is None:
                 raise Aborted("cannot install the snapshot: the replica is damaged", where=f"group {group.id}")

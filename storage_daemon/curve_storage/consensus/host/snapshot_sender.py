@@ -8,6 +8,15 @@ If clients write faster than the rate limit, a member would need one snapshot af
 third consecutive snapshot on, each may go twice as fast as the previous one.
 
 The entries that the log keeps for a receiver are said to be *pinned*. Most state here is kept by (group, member).
+
+Start reading at `SnapshotSender._run`. A transfer (`_transfer`) has three steps:
+
+1. SNAPSHOT_BEGIN. The receiver replies whether it needs the snapshot, and which data it already has (`held`).
+2. SNAPSHOT_PIECE, for each piece of the remaining data.
+3. SNAPSHOT_COMMIT. The receiver installs the snapshot, and replies with the log index that it has reached.
+
+Raft keeps two times for each member in its `Progress`: `active`, when it last replied, and `advanced`, when it last
+stored something. The addition of a new member (a learner) fails if either is too long ago.
 """
 
 from __future__ import annotations
@@ -132,6 +141,7 @@ class SnapshotSender:
     async def _run(self, group: Group, member_id: int) -> None:
         """Make one attempt to send a snapshot, and tell Raft the outcome. Raft asks again if it still needs one."""
         host = self._host
+        # An index of 0 tells Raft that the transfer has failed.
         reached = 0
         try:
             if not await self._wait_until_responsive(group, member_id) or group.raft is None:
@@ -148,6 +158,7 @@ class SnapshotSender:
                 "failed to send a Raft snapshot; will retry", group=group.id, member=member_id, error=str(error)
             )
             backoff = Backoff(2 * _RETRY_DELAY_SECONDS, _MAX_RETRY_DELAY_SECONDS)
+            # Wait before Raft learns of the failure, because it may ask for the next attempt at once.
             await asyncio.sleep(self._backoffs.setdefault((group.id, member_id), backoff).next())
         finally:
             self._running.pop((group.id, member_id), None)
@@ -291,8 +302,14 @@ class SnapshotSender:
     ) -> Any:
         """Send one request of a Raft snapshot transfer and return the reply, retrying across reconnects.
 
-        Retries are safe because pieces and commits are idempotent. For a piece, `held` describes the data that the
-        receiver reported having (`SnapshotSink.held`) when the piece was computed.
+        Retries are safe because pieces and commits are idempotent.
+
+        Args:
+            begin: The request that started the transfer, which is sent again before each retry. It is None if this call
+                sends that request itself.
+            held: For a piece, the data that the receiver reported having (`SnapshotSink.held`) when the piece was
+                computed.
+            timeout: Seconds for all attempts together, or 0 for the configured `snapshot_timeout`.
         """
         host = self._host
         deadline = host.clock.monotonic() + (timeout or host.config.snapshot_timeout)
@@ -310,7 +327,9 @@ class SnapshotSender:
             if begin is not None:
                 # The receiver may have restarted, in which case it no longer knows this transfer.
                 reply = await self._try_resume(begin, member_id)
-                # The receiver may have installed the snapshot already, and then answers a repeated commit.
+                # A commit is repeated whatever the reply is. If only its acknowledgement was lost, the receiver no
+                # longer needs the snapshot, which would abort the transfer below, but it does answer the repeated
+                # commit.
                 if kind == MessageType.SNAPSHOT_COMMIT:
                     continue
                 while reply is None:
@@ -344,6 +363,7 @@ class SnapshotSender:
 
     def _rate_multiplier(self, group: int, member_id: int) -> int:
         """Return the factor by which the current snapshot for this member may exceed the rate limit."""
+        # After 0, 1, 2, 3, ... snapshots without catching up, the factor is 1, 1, 2, 4, ...
         doublings = max(self._consecutive_snapshots.get((group, member_id), 0) - 1, 0)
         return 1 << min(doublings, _MAX_RATE_DOUBLINGS)
 
@@ -353,6 +373,7 @@ class SnapshotSender:
         now = self._host.clock.monotonic()
         start = max(self._free_at, now)
         self._free_at = start + size / rate
+        # A very short wait is skipped. It stays in `_free_at`, so a later piece makes up for it.
         if start - now > 0.005:
             await asyncio.sleep(start - now)
 
@@ -367,6 +388,7 @@ class SnapshotSender:
         if not self._pins:
             return
         for (group_id, member_id), (index, until) in list(self._pins.items()):
+            # The time limit counts from the end of the transfer, so keep extending it until then.
             if (group_id, member_id) in self._running:
                 self._pins[(group_id, member_id)] = _Pin(index, now + _PIN_SECONDS)
                 continue
@@ -374,6 +396,7 @@ class SnapshotSender:
             raft = group.raft if group is not None else None
             progress = raft.progress.get(member_id) if raft is not None else None
             caught_up = progress is not None and raft is not None and progress.match + 1 >= raft.log.last
+            # There is no progress record if the member has left the group, or if this replica no longer leads it.
             if progress is None or caught_up or now > until:
                 del self._pins[(group_id, member_id)]
                 self._consecutive_snapshots.pop((group_id, member_id), None)

@@ -9,6 +9,11 @@ Each proposal or read carries an opaque token, which is passed back to the `Engi
 Start reading at `flush`. A group is *dirty* if its core may have output. A replica is *corrupt* if its log or state is
 damaged, and then has no core. It is *halted* if the next entry needs a newer version (see `version_halt`). An
 *external* entry is one whose payload the state machine has stored itself (see `consensus.payloads`).
+
+A *core* is the `Raft` object of one replica. It performs no I/O, and returns its output as a `Ready`. A proposal waits
+in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied. A log's
+*base* is the index of the last entry that it has discarded, and `released` is the index of its last checkpoint. An idle
+group *hibernates*: it suspends its timers until something wakes it.
 """
 
 from __future__ import annotations
@@ -110,6 +115,7 @@ class MultiRaftEngine:
             log = self.log.create_group(group, membership)
             restored = log.restored(0)
             restored.configs = [LoggedMembership(0, membership)]
+            # A new group must have an empty state machine. Otherwise the WAL has lost the group, including its votes.
             if durable:
                 log.corrupt = (
                     f"the state machine is at index {durable}, but the write-ahead log has no record of the group"
@@ -121,6 +127,7 @@ class MultiRaftEngine:
         store: PayloadStore | None = getattr(machine, "payloads", None)
         if store is not None and not log.corrupt:
             try:
+                # The entries after the checkpoint will be applied again, so the store must keep their payloads.
                 store.recover(log.external_entries(durable) if restored.last_index > durable else [])
             except Corruption as error:
                 log.corrupt = error.what
@@ -143,6 +150,9 @@ class MultiRaftEngine:
         `durable` is the log index that the state machine has on disk. Returns the state from which to start the Raft
         core, or None if there was nothing to finish.
         """
+        # `pending` is the snapshot whose installation the WAL has recorded as begun. If the state machine is behind it,
+        # it was not installed, and the old log is still valid. If the log has reached its last entry, the replica has
+        # caught up from entries instead. Only in the remaining case must the log be reset to the snapshot.
         if log.pending is not None and durable >= log.pending.last_index and not log.corrupt:
             index, term, membership = log.pending
             if not log.reached(index, term):
@@ -225,7 +235,8 @@ class MultiRaftEngine:
             halt = group.halt
             deadline = raft.deadline if halt is None else halt.deadline(raft)
             if now >= deadline or paused:
-                # The core is not ticked while it has nothing due, and must not take that gap for a process pause.
+                # A core takes a long gap between its ticks for a pause of the process, but it is not ticked while it
+                # has nothing due. Give it the time of the engine's previous tick, so that it sees only real pauses.
                 raft.last_tick = max(raft.last_tick, before)
                 if raft.tick(now):
                     self.mark_dirty(group)
@@ -234,6 +245,7 @@ class MultiRaftEngine:
                 deadline = raft.deadline if halt is None else halt.deadline(raft)
             due = min(due, deadline)
             hangs = hangs or raft.disk_hangs
+        # One leader has found the disk to be slow. All groups share that disk, so tell the others too.
         if hangs and not self._stall.hangs:
             due = self._stall.begin(self.groups.values(), now)
         self.due = due
@@ -244,6 +256,8 @@ class MultiRaftEngine:
         if group is None or group.raft is None:
             return
         halt = group.halt
+        # An installation is about to discard the log, and a halted replica must not fill the WAL with entries that it
+        # cannot apply. Other messages still pass, so the replica keeps voting and answering heartbeats.
         refuses_entries = group.installing or (halt is not None and halt.should_refuse_entries(self.log))
         if refuses_entries and message.kind in _LOG_CHANGING_KINDS:
             return
@@ -383,7 +397,8 @@ class MultiRaftEngine:
                     self.mark_corrupt(group, error)
                     continue
                 if rounds >= 2 and raft.log.applicable:
-                    # Defer the rest, so that other groups and other work on the event loop are not starved.
+                    # A round applies one batch per group. From the second round on, leave the rest to a later flush, so
+                    # that other groups and other work on the event loop are not starved.
                     self.backlog[group.id] = group
                 else:
                     self.mark_dirty(group)
@@ -430,7 +445,9 @@ class MultiRaftEngine:
         """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""
         hard = ready.hard_state
         entries = ready.entries
-        # The entries from `start` on have not been saved yet. They are saved in runs between external ones.
+        # The entries from `start` on have not been saved yet. They are saved in runs between external ones. The term
+        # and vote (`hard`) go before the first run. Only the last call has a token, so `batch_done` notifies the core
+        # when the whole `Ready` is durable.
         start = 0
         for position, entry in enumerate(entries):
             if entry.size >= group.min_external_bytes and (write := self._place(group, raft, entry)) is not None:
@@ -447,7 +464,8 @@ class MultiRaftEngine:
         first = log.applied + 1
         if store is None or entry.kind != COMMAND or group.installing:
             return None
-        # The store must check all unapplied entries before this one, so they must be in memory.
+        # The store must check that no unapplied entry before this one can overwrite the payload's place, so they must
+        # all be in memory. `log.entries` holds the entries from the index `log.offset` on.
         if first < log.offset or entry.index - first > _MAX_UNAPPLIED_ENTRIES:
             return None
         return store.place(entry, log.entries[first - log.offset : entry.index - log.offset])
@@ -626,6 +644,7 @@ class MultiRaftEngine:
             releasable = log.releasable()
             covered = [index for index in log.external_indexes() if index <= releasable]
             if len(covered) > MAX_RETAINED_EXTERNAL_ENTRIES:
+                # Discard everything up to and including the newest external entry that exceeds the limit.
                 self.log.compact(log, covered[-MAX_RETAINED_EXTERNAL_ENTRIES - 1])
                 raft.compact(log.base_index)
 

@@ -16,6 +16,10 @@ To follow the handling of a message, start at `step`.
 
 A *stamp* is the leader's time in nanoseconds, which its messages carry and replies echo. The *lease* is the time after
 a message from the leader in which a voter helps to elect no other, so that the leader may serve reads alone.
+
+Before an election, a member asks in a *pre-vote* whether it could win, without raising its term. A *learner* receives
+entries but does not vote. In a leadership *transfer*, the leader sends TIMEOUT_NOW to its successor, whose vote
+requests then override the lease. Section numbers refer to Ongaro's dissertation on Raft.
 """
 
 from __future__ import annotations
@@ -160,6 +164,7 @@ class Raft:
     def _on_process_pause(self, now: float) -> None:
         """Handle a pause of the process, during which a new leader may have been elected and messages went unread."""
         self.clock.advance(now)
+        # Only replies to messages that are sent from now on may give this member a lease as the leader.
         self.leadership.reads.no_lease_before(self.clock.stamp())
         if self.role is not Role.LEADER and not self.hibernating:
             self.deadline = self.election.postpone()
@@ -198,6 +203,7 @@ class Raft:
         if now > clock.now:
             clock.now = now
         kind = message.kind
+        # Any message means that the group is active again, except those with which its members agree to hibernate.
         if self.hibernating and kind != HIBERNATE and kind != HIBERNATE_REPLY:
             self.wake(clock.now)
         if message.term != self.out.term and not self._handle_term_mismatch(message):
@@ -238,6 +244,7 @@ class Raft:
         """
         kind = message.kind
         if message.term > self.out.term:
+            # These two carry the term in which the candidate would campaign, and which has not begun.
             if kind == PREVOTE or (kind == PREVOTE_REPLY and not message.reject):
                 return True
             if kind == VOTE and self.in_lease() and not self.follower.is_transfer_vote(message):
@@ -248,6 +255,7 @@ class Raft:
             # The sender is a stale leader. The reply carries our newer term, which makes it step down.
             self.out.reply(message, APPEND_REPLY, 0, self.log.last, True)
         elif kind == PREVOTE:
+            # The request is rejected with our term, from which a lagging candidate learns that its own is outdated.
             self.election.handle_prevote_request(message, self.in_lease())
         return False
 
@@ -297,6 +305,7 @@ class Raft:
         if message.reject:
             asking_role = Role.PRE_CANDIDATE if is_prevote else Role.CANDIDATE
             if self.role is Role.LEADER:
+                # This is how the target of a leadership transfer declines it (see TIMEOUT_NOW in `step`).
                 self.leadership.on_vote_rejected(voter)
             elif self.role is asking_role and election.record_rejection(voter):
                 self.role = Role.FOLLOWER
@@ -376,9 +385,11 @@ class Raft:
 
     def in_lease(self) -> bool:
         """Return whether a leader's lease may be running, during which this member must not help elect another."""
+        # Without heartbeats, the time since the leader's last message says nothing. `wake` restarts the lease.
         if self.hibernating:
             return True
         if self.role is Role.LEADER:
+            # A leader counts from the send time of the newest message that a quorum has acknowledged.
             return self.leadership.replication.quorum_stamp() / 1e9 + self.config.lease > self.clock.now
         return self.follower.in_lease
 
@@ -444,8 +455,10 @@ class Raft:
     def lease_valid(self, now: float) -> bool:
         """Return whether the leader lease allows a read from applied state at `now`."""
         pause = self.config.pause
+        # After a long gap since the last tick, the process may have been paused, and `tick` must handle that first.
         if self.role is not Role.LEADER or self.hibernating or now - self.last_tick > pause:
             return False
+        # The second argument is the end of the lease if this is the only voter, which has no replies to renew it.
         return self.leadership.may_read(now, self.last_tick + pause)
 
     def change_members(self, voters: tuple[int, ...], now: float) -> None:

@@ -6,6 +6,10 @@ write. All progress is replicated state, so the work continues under any leader 
 A *layer* is a file with the blocks of a chunk that were written after a snapshot (see `copyset.layer_stack`). Merging
 moves them into the file below once that snapshot is deleted. Flattening copies the blocks that a clone still reads from
 its source. Sets of blocks are masks: integers in which bit `b` stands for block `b`.
+
+A `Move` is one step of this work. It transfers `blocks` to the file `target`, from the layer `source` or, if that is 0,
+from the clone's *origin*, the chunk that it was cloned from. Only the blocks in `data` have contents to copy. A
+copyset's `candidates` are the chunks that may have blocks to move.
 """
 
 from __future__ import annotations
@@ -50,8 +54,9 @@ async def read_move(
     Return the part of `move` that they cover, and their data. The errors are those of `check_space` and
     `verified_read.read`.
 
-    If blocks leave their source during the read, the data for them is arbitrary, and applying the command skips them.
-    Only the layers of a clone's origin can change without that effect, so the caller must not move those meanwhile.
+    A client's write may take a block away from its source during the read. The data read for that block is arbitrary,
+    but it no longer needs to move, so applying the command skips it. There is no such protection if the layers of a
+    clone's origin are merged during the read, so the caller must not move those meanwhile.
     """
     places = _sources(copyset, move)
     await prefetch_bases(copyset, places)
@@ -121,6 +126,7 @@ class Compactor:
 
     async def _compact_copyset(self, copyset: Copyset) -> bool:
         term = copyset.term
+        # Wait until this leader has applied all committed entries, so that moves are planned from the current layers.
         await self._host.read_barrier(copyset.group)
         # Merging comes first. It frees what the last flattened chunk has left behind before the next one takes space.
         for chunk in sorted(copyset.layers.candidates, key=copyset.layers.is_flattening):

@@ -5,6 +5,7 @@ A *deferred write* is a committed write that a replica keeps in memory, because 
 Every second, the drainer retries the deferred writes. If there is still no space, it checks whether all other replicas
 hold the data, and drops the local copy if they do. A disk that is fuller than its peers thus keeps running without the
 contents of some chunks. If all disks are full, no replica can prove that it holds the data, and the copyset waits.
+The dropped blocks are marked as bad on this replica, and are fetched from the others once there is space.
 
 A full disk that was offline may have to catch up on gigabytes. To bound the memory that this takes, copysets pause
 applying entries after `DEFER_BUDGET` more bytes have been deferred. They resume after the next pass, whatever its
@@ -60,6 +61,7 @@ class DeferredWriteDrainer:
         self._pause = pause
         self._paused: set[int] = set()
         self._pause_threshold = DEFER_BUDGET
+        # The groups that still had deferred writes after the last pass, so that only changes are logged.
         self._waiting: set[int] = set()
 
     def on_deferred(self, copyset: Copyset) -> None:

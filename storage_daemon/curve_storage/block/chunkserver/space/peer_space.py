@@ -5,6 +5,11 @@ no space for it. Each chunkserver therefore advertises how many new chunks it ca
 writes, it also advertises that it accepts only writes to chunks that have a file, or no writes at all if its file
 system rejects even those.
 
+A *deferred write* is a committed write that a replica keeps in memory, because its disk has no space for it. A
+chunkserver with too many of them is *backlogged*. The *pool* is its stock of preallocated chunk files, and is
+*formatting* while it is still being filled. A *layer* is a sparse file with a chunk's writes after a snapshot. Unlike a
+chunk file, it grows with each new block.
+
 The bits of a notice are:
 
 - 0 to 13: one more than the number of new chunks that can be created. 0 means plenty.
@@ -61,8 +66,11 @@ class OfflineMembers:
         if notice == _BACKLOGGED:
             return 0
         files = notice & _FILE_COUNT_MASK
+        # A pool that is still formatting will have more files than the notice says.
         if not files or notice & _FORMATTING:
             return PLENTY
+        # The member must eventually store whatever the local replicas of its copysets store. So subtract their growth,
+        # in chunks, since the first call for this notice from the free files that it has reported.
         chunk_count = sum(one.footprint for one in self._copysets.values() if member_id in one.membership.members)
         baseline_notice, baseline_count = self._baselines.get(member_id, (0, 0))
         if baseline_notice != notice:
@@ -131,6 +139,7 @@ class SpaceNotices:
 
     def _is_filesystem_full(self) -> bool:
         """Return whether writes wait for space even in preallocated chunk files, so the file system is full."""
+        # A write that needs a new chunk file or goes to a layer shows only that the pool is used up.
         return any(
             not (copyset.chunks.lacks_file(chunk) or is_layer(chunk))
             for copyset in self._with_deferred_writes
@@ -139,6 +148,8 @@ class SpaceNotices:
 
     def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
         """Raise StoreReadOnly if any replica of the copyset is too full to accept a write to one of `chunks`."""
+        # The same rule applies to this chunkserver and to each peer: if it is backlogged, it accepts a write only if
+        # its file system is not full and it has the files of all the chunks.
         if self._with_deferred_writes and self._is_backlogged():
             chunks = set(chunks)
             if self._is_filesystem_full() or any(map(copyset.chunks.lacks_file, chunks)):
@@ -163,7 +174,8 @@ class SpaceNotices:
         if is_layer(file) or copyset.chunks.exists(file):
             return
         spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
-        # The size of a peer's pool is unknown, and its free space is known only below PLENTY.
+        # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too. It is capped there,
+        # because `peer_capacity` never exceeds PLENTY, and a larger requirement could never be met.
         if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= min(spare, PLENTY // 4):
             raise NoSpace("a chunkserver of the copyset has no free chunk", where=copyset.path.name)
 

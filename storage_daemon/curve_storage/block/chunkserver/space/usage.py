@@ -1,7 +1,15 @@
 """Measure the space that each volume takes in a copyset. This reads only tables in memory.
 
-`wire.snapshots.VolumeUsage` defines the figures. A chunk with snapshots is stored in its ordinary file, the *base*, and
-in sparse *layer* files with the blocks that were written after each snapshot (see `copyset.layer_stack`).
+A chunk with snapshots is stored in its ordinary file, the *base*, and in sparse *layer* files with the blocks that were
+written after each snapshot (see `copyset.layer_stack`). Together they are its *stack*. A base is preallocated, so it
+always counts as a whole chunk. A cloned chunk reads the blocks that it has not written from its *origin*.
+
+The figures of a volume (`wire.snapshots.VolumeUsage`) are:
+
+- `stored`: the size of its own files.
+- `allocated`: the part of `stored` that its present contents would take without its snapshots.
+- `unshared`: the part of `stored` that no snapshot or clone includes.
+- `shared`: what its present contents read from the files of each other volume.
 """
 
 from __future__ import annotations
@@ -38,6 +46,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
             cuts = layers.volumes.get(owner)
             usage.stored += CHUNK_SIZE
             usage.allocated += CHUNK_SIZE
+            # The chunk has only its base, and has not changed since any snapshot. `cuts.live` lists the volume's
+            # snapshots, all of which therefore count as including it.
             if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
                 usage.unshared += CHUNK_SIZE
         work += 1
@@ -45,6 +55,7 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
             work = 0
             await pause()
     for owner, usage in found.items():
+        # Also report a snapshot number that a writer has used here and that the MDS has not confirmed yet.
         if (cuts := layers.volumes.get(owner)) is not None and cuts.is_unannounced:
             usage.unannounced_sn = cuts.sn
     return found
@@ -64,7 +75,8 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     usage.unshared += unshared
     # This estimate of the CPU time only decides when `measure` pauses.
     work = 4 + len(stack.layers) // 3
-    # Without snapshots, all layers would be merged into the base.
+    # The common case is a chunk that is no clone and has data in its newest layer. Without snapshots, all its layers
+    # would be merged into the base, so it would take exactly that file.
     if base and stack.origin is None and stack.layers and stack.layers[-1].data:
         usage.allocated += base
         return work
@@ -77,6 +89,8 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     own = visible.pop(stack.volume, 0).bit_count() * BLOCK_SIZE
     for owner, blocks in visible.items():
         usage.shared[owner] = usage.shared.get(owner, 0) + blocks.bit_count() * BLOCK_SIZE
+    # If the chunk has a base and any block of its own, it would keep that whole file. Otherwise it needs only its own
+    # visible blocks, or the files that no snapshot includes if those are larger.
     usage.allocated += base if base and own else min(CHUNK_SIZE, max(own, unshared))
     return 4 * work + 2 * len(owners)
 
