@@ -17,9 +17,11 @@ from typing import Any, TypeVar
 
 from curve_kube import selectors
 from curve_kube.client import KubeClient
+from curve_kube.objects.access import SelfSubjectReview
 from curve_kube.objects.catalog import kind_of
 from curve_kube.objects.core import Event, Namespace
 from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.pods import Pod, PodTemplate
 from curve_kube.objects.workloads import Deployment
@@ -35,6 +37,7 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
+from curve_storage.telemetry.logs import CLAIMED_USER_VARIABLE
 
 T = TypeVar("T")
 K = TypeVar("K", bound=KubeObject)
@@ -209,7 +212,19 @@ class Kubectl:
     def in_controller(self, pods: Sequence[Pod]) -> Curve:
         """Return a function that runs `curve` in a CSI controller among `pods`. Raises Unavailable if none runs."""
         container = self.choose_container(pods)
-        return lambda *words: json.loads(self.execute(container, ["curve", *words, "--output=json"], timeout=300))
+        curve = self.build_curve_command()
+        return lambda *words: json.loads(self.execute(container, [*curve, *words, "--output=json"], timeout=300))
+
+    def build_curve_command(self) -> builtins.list[str]:
+        """Return the start of a command that runs `curve` in a pod, and names the user for the audit log."""
+        question = {"apiVersion": SelfSubjectReview.resource.api_version, "kind": SelfSubjectReview.resource.kind}
+        try:
+            answer = self.call(lambda kube: kube.create(SelfSubjectReview, question))
+        # By default every user may ask this. The name is only a hint, so the command also runs without it.
+        except (NotFound, PermissionDenied):
+            return ["curve"]
+        user = from_manifest(SelfSubjectReview, answer).status.user_info.username
+        return ["env", f"{CLAIMED_USER_VARIABLE}={user}", "curve"]
 
     def choose_container(self, pods: Sequence[Pod], node: str = "") -> Container:
         """Return the container of a running CSI controller, or of the volume host of `node`.

@@ -258,9 +258,10 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
 def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
     """Run `curve` in a pod with this program's standard streams, and exit with its status."""
     container = kubectl.choose_container(kubectl.list_driver_pods(), node)
+    command = [*kubectl.build_curve_command(), *arguments]
     kubectl.stop_proxy()
     is_binary = any(word.rpartition("=")[2] in _STANDARD_OUTPUT for word in arguments)
-    sys.exit(processes.execute_interactively(kubectl.options, container, ["curve", *arguments], is_binary=is_binary))
+    sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=is_binary))
 
 
 def _dispatch() -> None:

@@ -61,6 +61,21 @@ class TokenReview(KubeObject, frozen=True):
     status: TokenStatus = field(default_factory=TokenStatus)
 
 
+class SelfStatus(Record, frozen=True):
+    """The result of a SelfSubjectReview."""
+
+    user_info: User = field(default_factory=User)
+
+
+class SelfSubjectReview(KubeObject, frozen=True):
+    """The question who the caller is. It is only created, and the response has the answer."""
+
+    resource: ClassVar[Resource] = Resource(
+        "authentication.k8s.io/v1", "SelfSubjectReview", "selfsubjectreviews", is_namespaced=False
+    )
+    status: SelfStatus = field(default_factory=SelfStatus)
+
+
 class AccessStatus(Record, frozen=True):
     """The result of a SubjectAccessReview."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import FailedPrecondition, Unauthenticated
-from curve_storage.rpc.caller_identity import CLAIMED_USER_VARIABLE
+from curve_storage.telemetry.logs import CLAIMED_USER_VARIABLE
 from curve_storage.units import format_quantity
 from curve_storage.untrusted import operand
 

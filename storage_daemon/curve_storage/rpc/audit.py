@@ -81,7 +81,7 @@ _served_origin: ContextVar[_Origin | None] = ContextVar("served_origin", default
 
 def client_metadata() -> Metadata:
     """Return the metadata that names the person for whom this process acts, if its environment says so."""
-    return _user_metadata(os.environ.get(caller_identity.CLAIMED_USER_VARIABLE, ""))
+    return _user_metadata(os.environ.get(logs.CLAIMED_USER_VARIABLE, ""))
 
 
 def _user_metadata(name: str) -> Metadata:

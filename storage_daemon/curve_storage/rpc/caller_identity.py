@@ -17,8 +17,6 @@ from curve_storage.wire.tls import SERVER_NAME
 SCHEME: Final = "curve:"
 CALLER_KEY: Final = "curve-caller"
 """The metadata key under which a relaying MDS passes the `Caller.uri` of the original caller."""
-CLAIMED_USER_VARIABLE: Final = "CURVE_CLAIMED_USER"
-"""The environment variable that names the person for whom a command acts. It is only logged, and never verified."""
 
 
 class CallerRole(Enum):

@@ -27,6 +27,8 @@ with hidden_module("rich"):
 
 AUDIT_SOURCE = "audit"
 """The source of the audit log, which limits its lines by caller and is exempt from the limit by event."""
+CLAIMED_USER_VARIABLE = "CURVE_CLAIMED_USER"
+"""The environment variable that names the person for whom a command acts. It is only logged, and never verified."""
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "keyring")
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from curve_kubectl.client import Kubectl
 from curve_operator.api import crd, kinds
 from testkit.docs.documents import ROOT
 from testkit.installation.kubectl_plugin import Plugin, read_archive
@@ -192,6 +194,17 @@ def test_failure_has_a_cause_and_an_exit_status(
 ) -> None:
     assert message in plugin.error(*line.split(), status=status)
     assert not run(kubernetes, "get", "pods", "-n", "strict", "-o", "name")
+
+
+def test_commands_in_a_pod_name_the_user_for_the_audit_log(
+    kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", f"{program('kubectl').parent}:{os.environ['PATH']}")
+    kubectl = Kubectl([f"--kubeconfig={kubernetes.kubeconfig}", "--as=alice"], SYSTEM)
+    try:
+        assert kubectl.build_curve_command() == ["env", "CURVE_CLAIMED_USER=alice", "curve"]
+    finally:
+        kubectl.stop_proxy()
 
 
 def test_status_reports_what_it_could_not_read(plugin: Plugin) -> None:

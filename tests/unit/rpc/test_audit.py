@@ -29,13 +29,13 @@ from curve_storage.proto import (
     snapshots_pb2,
 )
 from curve_storage.rpc import audit
-from curve_storage.rpc.caller_identity import CLAIMED_USER_VARIABLE
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.startup.config import TlsFiles
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.logs import CLAIMED_USER_VARIABLE
 from curve_storage.wire.tls import SERVER_NAME
 
 METHODS = {
