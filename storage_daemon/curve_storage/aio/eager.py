@@ -28,12 +28,16 @@ class _SuspendedCoroutine:
 
     The first `send` hands the task the future that the coroutine is already waiting for. asyncio expects
     `_asyncio_future_blocking` to be set on a future at the moment when it is yielded to a task.
+
+    `awaited` is None if the coroutine only gave up its turn, as in `asyncio.sleep(0)`. It is then resumed at once.
     """
 
     def __init__(self, work: Coroutine[Any, Any, Any], awaited: Any) -> None:
         self._work = work
         self._awaited = awaited
         if awaited is not None:
+            # A task clears the flag when it receives a future. While it is set, no other coroutine can await the
+            # future.
             awaited._asyncio_future_blocking = False
 
     def send(self, value: None) -> Any:

@@ -4,8 +4,12 @@ To avoid copies, a large write is received directly into the buffer that is pass
 without being joined to its header. Small replies are batched, and sent no later than the reply to the last request in
 flight.
 
-Each request takes one of two paths. A small read or write takes the device's *fast path*, and completes through a
-callback (`_FastRequest`). Every other request runs in an asyncio task.
+Each request takes one of two paths. A small read or write takes the device's *fast path*: `start_read` or `start_write`
+queues it, `submit` sends all queued requests together, and it completes through a callback (`_FastRequest`). Every
+other request runs in an asyncio task, as does one that the fast path declines.
+
+Replies may be sent in any order, because each repeats the *cookie* that the client chose for its request. A client that
+has negotiated *structured* replies gets another header on the replies to its reads.
 """
 
 from __future__ import annotations
@@ -183,10 +187,13 @@ class _Connection(asyncio.BufferedProtocol):
         self._out: list[Buffer] = []
         self._out_size = 0
         self._flush_due = False
+        # Whether parsing has ended for good. The requests in flight still finish.
         self._stopped = False
         # Whether reading from the transport is paused.
         self._reading_paused = False
+        # False while the transport holds too many replies that the client has not read.
         self._writable = True
+        # Whether the client has sent NBD_CMD_DISC.
         self._disconnecting = False
         self._transport: asyncio.Transport
         self._loop = asyncio.get_running_loop()
@@ -216,6 +223,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._resume_reading()
 
     def eof_received(self) -> bool:
+        # This tells the transport to close the connection.
         return False
 
     def stop_reading(self) -> None:
@@ -334,6 +342,7 @@ class _Connection(asyncio.BufferedProtocol):
             raise InvalidArgument(f"the NBD write of {length} bytes exceeds the maximum of {nbd.MAX_PAYLOAD}")
         error = self._validate(_WRITE, offset, length)
         arrived = min(self._end - body, length)
+        # A write of this size always fits into the space that `get_buffer` keeps free.
         if length < _MIN_RECEIVE_SPACE // 2:
             if arrived < length:
                 return False
@@ -479,6 +488,7 @@ class _Connection(asyncio.BufferedProtocol):
     def _reply_data(self, cookie: int, offset: int, data: Buffer) -> None:
         size = len(data)
         large = size >= _JOIN_BELOW
+        # A large reply is flushed immediately below, so there is no need to schedule a flush.
         self._flush_due |= large
         if self._negotiation.structured:
             length = nbd.DATA_OFFSET_SIZE + size
@@ -535,6 +545,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._reading_paused and not self._is_saturated() and not self._stopped:
             self._reading_paused = False
             self._transport.resume_reading()
+            # Complete requests may be waiting in the receive buffer, and no further data may arrive.
             if self._large_write_rest is None:
                 self._parse()
 

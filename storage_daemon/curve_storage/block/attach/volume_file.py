@@ -98,6 +98,8 @@ class VolumeFile(Operations):
         return len(data)
 
     def start_read(self, inode: int, handle: int, offset: int, size: int, done: CompletionCallback) -> bool:
+        # This and `start_write` queue a small request until `submit`, without a task. If they return False, the request
+        # goes to `read` or `write`, which also handle the end of the volume.
         return offset + size <= self._size and self._device.start_read(offset, size, done)
 
     def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: CompletionCallback) -> bool:

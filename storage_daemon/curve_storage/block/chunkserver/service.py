@@ -1,13 +1,21 @@
 """Handle the chunkserver's data-plane requests, turning them into Raft proposals or local reads.
 
 A write is proposed with the request's own payload buffer and answered from the proposal's callback, so it needs no
-task. A read is answered directly in the handler if the leader lease is valid and the data is in the page cache. Only
-requests that must wait for a read barrier, the disk or another replica get a task.
+task. A read must see every committed write. The leader's *lease* guarantees that without contacting other members, and
+otherwise a *read barrier* waits until it is true. A read is answered directly in the handler if the lease is valid and
+the data is in the page cache. Only requests that must wait for a barrier, the disk or another replica get a task.
+
+A committed write cannot be refused for lack of space, so the leader checks beforehand that every replica has room.
+Peers report their free space in *notices*, and a replica that is full nevertheless keeps committed writes in memory as
+*deferred writes*. The *pool* is this disk's stock of preallocated chunk files.
+
+`request.identity` holds the claims of the client's token, and is None if the server requires no tokens. The
+*unrestored* blocks of a volume that is being restored are those that are still only in the backup.
 
 The fields of a request's header, `meta`, are described in `wire.messages`. `sn` is the volume's snapshot sequence
 number, which is 0 in a read of the current contents. `seq` numbers a writer's requests. The recurring test `meta.sn or
 volume in copyset.layers.volumes` asks whether the volume has snapshots or is a clone, in which case a chunk may be
-stored in several files (see `copyset.layer_stack`).
+stored in several files, its *layers* (see `copyset.layer_stack`).
 
 The callback of a proposal gets two outcomes: `refusal`, with which the state machine has rejected the committed
 command, and `error`, if Raft could not commit it.
@@ -246,11 +254,14 @@ class ChunkService:
     def _admit_sn(self, request: Request, copyset: Copyset, meta: ChunkMeta | VectorMeta) -> bool:
         """Return whether a mutation's snapshot sequence number is current. If it is too old, answer the request.
 
-        A higher number freezes the volume's chunks. Raises Aborted if that must wait for the MDS.
+        A higher number means that the writer has learned of a new snapshot from another copyset, and applying the write
+        freezes the volume's chunks here too. That takes space, so this raises Aborted if the number is implausible, or
+        if the MDS has yet to confirm an earlier one from a writer.
         """
         cuts = copyset.layers.volumes.get(meta.volume) or VolumeCuts()
         if meta.sn < cuts.sn:
             refusal = old_sequence_error(meta.volume, cuts.sn)
+            # The refusal reveals the new number, so during a snapshot of a group of volumes it waits like any reply.
             self._reply_to_mutation(request, copyset.holds.wrap(meta.volume, refusal), None)
             return False
         if meta.sn > cuts.sn and (
@@ -321,6 +332,7 @@ class ChunkService:
             self._host.submit(meta.group, header, b"", partial(self._on_discarded, request, meta))
 
     def _on_discarded(self, request: Request, meta: ChunkMeta, refusal: Any, error: CurveError | None) -> None:
+        # The range may be reused for other data, so permits to read it directly (tickets) must stop working first.
         self.revocations.record_discard(meta)
         self._reply_to_mutation(request, refusal, error)
 
@@ -334,6 +346,7 @@ class ChunkService:
     def fence(self, request: Request) -> None:
         """Propose a fence that rejects the volume's requests from older epochs."""
         meta = decode(FenceMeta, request.meta)
+        # As in the other handlers that ignore its result, this call raises the error for an unknown copyset.
         self._group(meta.group)
         self._host.submit(
             meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._reply_to_mutation, request)
@@ -368,6 +381,7 @@ class ChunkService:
             file = copyset.layers.destination(meta.chunk, meta.volume, meta.offset, meta.length)
         if length and (self._notices or self._with_deferred_writes):
             self.space.check(copyset, (file,))
+        # A request without a payload stands for zeros, which need no space.
         if not length or copyset.chunks.exists(file):
             self._host.submit(meta.group, header, request.payload, on_done)
         else:
@@ -398,6 +412,7 @@ class ChunkService:
         for chunk in meta.chunks:
             if copyset.chunks.exists(chunk):
                 await copyset.chunks.prefetch(chunk, copyset.context.io)
+        # `owner` may read a chunk's header, which is why those were prefetched. It returns 0 if the owner is unknown.
         own = [chunk for chunk in meta.chunks if copyset.owner(chunk) in (0, meta.volume)]
         self._group(meta.group)  # The replica may have been removed in the meantime.
         header, payload = commands.delete_volume(meta.volume, own, copyset.writers.expired_tombstones())
@@ -485,6 +500,7 @@ class ChunkService:
                 self._statistics.record_read(meta.length, perf_counter() - started, 1)
                 return
         else:
+            # Refuse another volume's chunk at once if that needs no disk. The slow path checks again in any case.
             self.check_chunk(copyset, meta.chunk, meta.volume, False)
             if not copyset.leader:
                 raise self._not_leader(meta.group)
@@ -637,6 +653,7 @@ class ChunkService:
             request.reply(*await read_deferred_for_peer(copyset, meta, where))
             return
         if meta.chunk in copyset.chunks.missing_chunks:
+            # Unlike Unavailable, this error tells the peer that a retry here is pointless.
             raise Corruption("cannot serve the repair request: this replica also lacks the chunk's data", where=where)
         data: Buffer | None = None
         # `data` stays None if the file is closed or replaced during the read.
@@ -730,6 +747,7 @@ def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
 def _destination(copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int) -> int:
     """Return the file that a write to a volume with snapshots needs space in (see `LayerTable.destination`)."""
     cuts = copyset.layers.volumes.get(meta.volume)
+    # A write with a new snapshot sequence number will freeze the chunk's present files when it is applied.
     if cuts is None or meta.sn > cuts.sn:
         return NEW_LAYER
     return copyset.layers.destination(chunk, meta.volume, offset, length)

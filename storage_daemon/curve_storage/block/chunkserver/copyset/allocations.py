@@ -39,7 +39,11 @@ class AllocationTable:
         return self.volumes.get(chunk) == volume
 
     def is_foreign(self, chunk: int, volume: int) -> bool:
-        """Return whether the chunk is allocated to another volume. True is reliable even on a lagging replica."""
+        """Return whether the chunk is allocated to another volume.
+
+        True is reliable even on a lagging replica, because a chunk never passes to another volume. False is not,
+        because the replica may have yet to apply the allocation.
+        """
         return self.volumes.get(chunk, volume) != volume
 
     def add(self, allocations: Iterable[tuple[int, int]], unrestored: bool = False, generation: int = 0) -> None:
@@ -61,6 +65,7 @@ class AllocationTable:
         """Record that a range of a chunk no longer waits for data from a backup. Return the mask of blocks that did."""
         before = self.unrestored.get(chunk, 0)
         blocks = before & mask_of(offset, length)
+        # The chunk keeps its entry only while unrestored blocks remain outside the range.
         if blocks != before:
             self.unrestored[chunk] = before ^ blocks
         elif before:
@@ -79,7 +84,7 @@ class AllocationTable:
             "volumes": array("Q", self.volumes.values()).tobytes(),
         }
         if self.unrestored:
-            # The inverse is empty for most chunks.
+            # Store the restored blocks instead. Most of these chunks have none, and an empty bitmap takes no space.
             state["restored"] = {chunk: to_bitmap(blocks ^ ALL_BLOCKS) for chunk, blocks in self.unrestored.items()}
         if self.generations:
             state["generations"] = dict(self.generations)

@@ -1,8 +1,13 @@
 """Track when each chunk of a copyset last changed, so that a Raft snapshot can omit what the receiver has.
 
-The index is stored as checksummed MessagePack in the file `changes`, next to the checkpoint's `meta` file. It is
-ignored unless it matches `meta`, which it may not after a crash between the two writes. Tracking then restarts at the
-checkpoint, and members that are further behind receive a full snapshot.
+A *Raft snapshot* is a copy of a replica for a member that cannot catch up from the log. The receiver reports the log
+index that it has applied, and two records tell what has changed since. `ChangeIndex` knows the chunks, and is always
+kept. `ChangedBlocks` also knows the blocks within them, but exists only in memory, around the time of a transfer.
+
+A *checkpoint* syncs the replica's files and describes them in the file `meta`. The `ChangeIndex` is stored next to it,
+as checksummed MessagePack in the file `changes`. It is ignored unless it matches `meta`, which it may not after a crash
+between the two writes. Tracking then restarts at the checkpoint, and members that are further behind receive a full
+snapshot.
 """
 
 from __future__ import annotations

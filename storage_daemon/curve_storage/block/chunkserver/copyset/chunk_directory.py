@@ -1,16 +1,26 @@
 """Track the chunk files of one copyset: which exist, which are open and which changed since the last checkpoint.
 
-A missing chunk ("hollow" in metrics) exists in the replicated state but has no file on
-this disk. Either the file was lost, or the disk was full and the other replicas hold the data. It is fetched from
-another replica as soon as a file is available.
+A *checkpoint* syncs the files that have changed (the *dirty* ones) and records the list of chunks. After a crash, the
+Raft log is replayed from there. The *pool* is the disk's stock of preallocated chunk files.
 
-A chunk that has a file can also lack individual blocks. Which blocks those are, and the log index after which they have
-not changed, is kept when the file is closed and is saved in checkpoints.
+A *missing* chunk ("hollow" in metrics) exists in the replicated state but has no file on this disk. Either the file was
+lost, or the disk was full and the other replicas hold the data. It is fetched from another replica as soon as a file is
+available.
 
-A *spare* file has the name of a chunk that does not exist, or not yet. It holds payloads of unapplied log entries (see
-`external_payloads`), and becomes the chunk's file when the chunk is created.
+A chunk that has a file can have *bad* blocks, which must be fetched too. The copy must come from a peer that has
+applied the last change to the block, and how far that is depends on the kind of block:
 
-A layer file (see `layer_table`) is treated like any other chunk here, under an ID of its own.
+- A block that was never stored here was usually dropped for lack of space. The log index after which it has not changed
+  is recorded, so even a peer that lags behind this replica can supply it. These blocks and the index are kept when the
+  file is closed, and are saved in checkpoints.
+- A *corrupted* block may have changed at any time, so the peer must have applied as much as this replica.
+
+A large write can be stored in its chunk file before its log entry is applied (see `external_payloads`). That file is
+*held*, because it has this replica's only copy of the payload. If the chunk does not exist, or not yet, the file is
+also called *spare*, and becomes the chunk's file when the chunk is created.
+
+A *layer* is a sparse file with the blocks of a chunk that were written after a snapshot or to a clone (see
+`layer_table`). It is treated like any other chunk here, under an ID of its own.
 """
 
 from __future__ import annotations
@@ -185,6 +195,7 @@ class ChunkDirectory:
                 # The file may hold the only copy of a payload that the replay of the log needs.
                 self._spare.add(chunk)
             else:
+                # The name is corrupt, or this is a layer, which never holds such payloads.
                 self._pool.recycle(self.path / name)
         if newer:
             log.warning(
@@ -192,6 +203,7 @@ class ChunkDirectory:
             )
         self._chunks = dict.fromkeys(sorted(present))
         self.missing_chunks = (listed | missing_chunks) - present
+        # In `meta`, a log index or an owner of 0 means unknown.
         self._unchanged_since = {
             chunk: since for chunk, since in zip(meta.missing_chunks, meta.since, strict=False) if since
         }
@@ -266,6 +278,7 @@ class ChunkDirectory:
         _classify_bad_blocks(chunk_file, block_bitmap.unpack(self.missing_blocks.pop(chunk, b"")))
         self._chunks[chunk] = chunk_file
         self._files.add(self, chunk_file)
+        # Opening has recorded the bad blocks only in the header in memory, so the next checkpoint must write it.
         if chunk_file.bad:
             self.mark_dirty(chunk_file)
         return chunk_file
@@ -324,6 +337,7 @@ class ChunkDirectory:
                 self._pool.take(path)
             else:
                 self.has_unsynced_names = True
+                # The write is committed and may be stored nowhere else yet, so it may exceed the pool's size.
                 self._pool.take_or_allocate(path)
         except NoSpace:
             return None
@@ -348,7 +362,8 @@ class ChunkDirectory:
         """
         self.check_not_removed()
         if chunk not in self._chunks and chunk not in self._spare:
-            # The leader's admission counts this chunk until its write is applied, so stay clear of the last files.
+            # Until the write is applied, the leader counts this chunk as still needing a file, although it takes one
+            # here. Near the end of the pool, counting it twice would refuse other writes too early.
             if not self._pool.accepts_new_chunk(_MIN_FREE_FILES):
                 return False
             self._pool.take(self.path / chunk_file_name(chunk))
@@ -381,6 +396,7 @@ class ChunkDirectory:
         """
         return (
             not is_layer(chunk.id)
+            # A block that has a checksum takes space already.
             or all(chunk.table[offset // BLOCK_SIZE : (offset + length) // BLOCK_SIZE])
             or self._pool.reserve_for_layer(length)
         )
@@ -421,6 +437,7 @@ class ChunkDirectory:
         index that this replica has applied.
         """
         chunk_file = self._chunks.get(chunk)
+        # A file from a Raft snapshot can be newer than what this replica has applied.
         unknown = max(now, self._snapshot_indexes.get(chunk, 0))
         # The recorded index applies only to blocks that were never stored here. A corrupted block may be newer.
         if chunk in self.missing_chunks or (
@@ -579,7 +596,7 @@ def _classify_bad_blocks(chunk: ChunkFile, missing: Set[int]) -> None:
     """
     for block in missing - chunk.bad:
         # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without its
-        # data.
+        # data. `verify` returns the blocks that fail.
         if chunk.verify(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
             chunk.mark_bad([block])
     chunk.corrupted = chunk.bad - missing

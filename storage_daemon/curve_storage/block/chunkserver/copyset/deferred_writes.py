@@ -4,6 +4,9 @@ These writes have already been acknowledged. Reads overlay them on the chunk fil
 include them. A deferred write is dropped only after every other replica has proved that it holds the data. Leaders stop
 admitting writes when too much is deferred (see `space.peer_space`), so that it all fits in memory and in the disk space
 that is reserved for checkpoints.
+
+A *checkpoint* saves a replica's state so that the Raft log before it can be discarded, and a *Raft snapshot* copies
+that state to another member. Both must therefore carry the writes that are in no chunk file yet.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """Write large payloads for unwritten blocks straight to their chunk file, so that they reach the disk only once.
 
-The write-ahead log then holds only the command and the checksums of its blocks (see `consensus.payloads`), and applying
-the entry only puts those into the chunk's table. Until then the blocks read as zeros, so an entry that is fenced,
-repeated or truncated damages nothing.
+The *payload* is the data of a write's Raft log entry. If it is stored in this way, the write-ahead log (WAL) holds only
+the command and the checksums of its blocks (see `consensus.payloads`), and applying the entry only puts those into the
+chunk's checksum table. Until then the blocks read as zeros, so an entry that is fenced, repeated or truncated damages
+nothing.
+
+A *checkpoint* syncs the replica's files, and a restart *replays* the entries after it. A *mask* is a set of a chunk's
+blocks as an integer, in which bit `b` stands for block `b`.
 
 The chunk file is this replica's only copy of the payload. These rules protect it:
 
@@ -124,13 +128,18 @@ class ExternalPayloads:
             # Applying the entry deals with a full or failed disk.
             self._release_if_unused(meta.chunk)
             return None
+        # The write makes the names of all new files in the directory durable, so later ones need not do so again.
         write.sync_directory = chunks.has_unsynced_names
         chunks.has_unsynced_names = False
         self._add(entry, meta, write.reference)
         return write
 
     def _goes_to_chunk_file(self, meta: ChunkMeta) -> bool:
-        """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space."""
+        """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space.
+
+        It may go to another file if its volume has had snapshots or is a clone, which `sn` or an entry in `layers`
+        shows. It may wait for space if earlier writes to the chunk do (`deferred`), or if only peers hold the chunk.
+        """
         replica = self._replica
         return (
             meta.sn == 0
@@ -226,8 +235,11 @@ class ExternalPayloads:
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
         """Read an entry's payload back from its chunk file, to send it to a follower.
 
-        Return the header, the payload and the mask of the blocks that no longer have the entry's data. If there are
-        any, the header is that of an INCOMPLETE_WRITE command and the payload omits them.
+        Return the header, the payload and the mask of the blocks that no longer have the entry's data, because later
+        entries have changed them or they are corrupt. If there are any, the header is that of an INCOMPLETE_WRITE
+        command and the payload omits them. The follower marks those blocks as bad until a later entry overwrites them
+        or it repairs them from a third replica. The caller checks that the data is not lost for good before it sends
+        such a command.
         """
         meta = commands.parse_chunk_meta(entry.header)
         expected = reference_of(entry)
@@ -274,7 +286,12 @@ def _overlaps(offset: int, length: int, write: ChunkMeta) -> bool:
 
 
 def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
-    """Return whether an entry can change the blocks of a write, or the file to which the write goes."""
+    """Return whether an entry can change the blocks of a write, or the file to which the write goes.
+
+    The result is True for every command that is not in _WRITES or _HARMLESS, except for a batch of writes. The command
+    for a snapshot, for example, changes no block, but sends later writes to another file.
+    """
+    # The other kinds are Raft's own entries, such as changes of membership.
     if entry.kind != COMMAND and entry.kind != EXTERNAL:
         return False
     op = commands.operation(entry.header)
@@ -308,4 +325,5 @@ def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
         return ALL_BLOCKS if volume == write.volume or write.chunk in chunks else 0
     if op in layer_commands.OPERATIONS:
         return layer_commands.changed_blocks(op, entry.header, entry.payload, write.chunk)
+    # An unknown command must be assumed to destroy everything.
     return 0 if op in _HARMLESS else ALL_BLOCKS

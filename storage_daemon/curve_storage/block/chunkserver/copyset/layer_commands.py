@@ -4,8 +4,18 @@ After the usual prefix (see `commands`), the header of MOVE holds the chunk, the
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
 have a MessagePack payload, whose type is listed in `_TYPES`.
 
-The *facts* of a volume are a copy of its description that the MDS keeps in copysets, for a restore of its metadata.
-`wire.snapshots` and `wire.inventory` explain what each request means.
+The commands have these effects, which `wire.snapshots` and `wire.inventory` describe in detail:
+
+- CUT takes and deletes the snapshots of a volume. A version number orders the cuts of each volume.
+- RELEASE ends the *hold* of a cut, which delays the replies to writes until all volumes of a group are cut.
+- SURVEY lists the chunks that were written before the volume's first cut.
+- CLONE creates chunks that read from a snapshot of other chunks, and FLATTEN marks them to get their own copy.
+- MOVE copies blocks between *layers*, the files that together hold a chunk and its snapshots (see `layer_table`).
+- RETIRE discards the current contents of chunks after a rollback or a purge. Snapshots and clones keep theirs.
+- FACTS and KEY_RECORDS store copies of a volume's description and of its wrapped encryption key, which the MDS needs
+  for a restore of its metadata.
+
+A *mask* is a set of a chunk's blocks as an integer, in which bit `b` stands for block `b`.
 """
 
 from __future__ import annotations
@@ -85,7 +95,11 @@ def move_header(move: Move) -> bytes:
 
 
 def changed_blocks(op: int, header: bytes, payload: Buffer, chunk: int) -> int:
-    """Return the mask of the blocks that a snapshot or clone command can overwrite or delete in a chunk's own file."""
+    """Return the mask of the blocks that a snapshot or clone command can overwrite or delete in a chunk's own file.
+
+    The chunk's own file is the ordinary one, as opposed to its layers. Only that file can hold the data of a write that
+    bypassed the write-ahead log, which `external_payloads` protects with this result.
+    """
     if op == commands.MOVE:
         moved, _, _, blocks, _ = _MOVE.unpack_from(header, commands.PREFIX.size)
         return to_mask(blocks) if moved == chunk else 0

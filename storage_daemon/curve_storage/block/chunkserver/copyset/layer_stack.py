@@ -1,8 +1,12 @@
 """The layers of one chunk, which hold its contents as of each snapshot. This module performs no I/O.
 
-A snapshot freezes a chunk's files, and later writes go to a new layer on top of them. A *view* is a snapshot number or
-PRESENT. It sees the layers that were born at or before it, and the highest of them that owns a block decides that
-block. Blocks that no layer owns come from the chunk's origin if it is a clone, and are zeros otherwise.
+Every write carries its volume's snapshot sequence number, `sn`. Snapshot `s` contains the writes with `sn <= s`, and
+taking it raises the volume's number above `s`. Lists of snapshots are in ascending order.
+
+A snapshot freezes a chunk's files, and later writes go to a new layer on top of them, which is *born* at the current
+`sn`. A *view* is a snapshot number or PRESENT. It sees the layers that were born at or before it, and the highest of
+them that owns a block decides that block. Blocks that no layer owns come from the chunk's *origin*, the chunk that it
+was cloned from, if it has one, and are zeros otherwise.
 
 Layers that no snapshot separates form a *tier*, which happens when a snapshot is deleted. Every view sees all of a tier
 or none of it. Changes always go to the lowest layer of a tier, so the others only shrink until they are gone.
@@ -72,6 +76,7 @@ class Layer:
         self.owned = ALL_BLOCKS if owned == ALL_BLOCKS else owned
         self.data = self.owned if data == owned else data
         self.stored = self.data if stored == data else stored
+        # A file begins with DATA_START bytes of header and checksums. A layer that stores nothing has no file.
         self.size = DATA_START + stored.bit_count() * BLOCK_SIZE if stored else 0
 
 

@@ -1,8 +1,18 @@
 """Map the chunks of volumes with snapshots, and of clones, to the files that hold their blocks.
 
-A snapshot freezes a chunk's files, and later writes go to a sparse *layer* file on top of them. Read `layer_stack`
-first, which defines layers, the base, views, tiers and masks. *Merging* moves the blocks of a layer down after the
-snapshot below it was deleted. *Flattening* copies the blocks that a clone shares with its source, its *origin*.
+A snapshot freezes a chunk's files, and later writes go to a sparse *layer* file on top of them. `layer_stack` describes
+this in detail. In short:
+
+- A chunk's *stack* lists its layers, oldest first. The *base* is the layer that is the ordinary chunk file, and its
+  file ID is the chunk's ID.
+- A layer *owns* the blocks for which it overrides the layers below. Those that are not in its `data` are zeros. Sets of
+  blocks are *masks*: integers in which bit `b` stands for block `b`.
+- `sn` is a volume's snapshot sequence number, which each snapshot raises. A layer's `birth` is the `sn` at its
+  creation. A *view* is a snapshot's number or PRESENT, and sees the layers that were born at or before it.
+- A *tier* is a run of layers that no snapshot separates any more. Writes go to the lowest layer of the top tier, and
+  *merging* moves the blocks of a tier's other layers down into its lowest.
+- A cloned chunk reads the blocks that it does not own from its *origin*, a snapshot of another chunk. *Flattening*
+  copies those blocks into the clone's base.
 
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
 files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,
@@ -93,7 +103,8 @@ class LayerTable:
         if stack is None:
             stack = LayerStack(chunk, volume)
             older = self.volumes[volume].older_chunks
-            # A chunk that was, or may have been, written before the first snapshot is in its ordinary file.
+            # `older` lists the chunks that were written before the first snapshot, and so have a base. Until the leader
+            # has listed them it is None, and any chunk may have one.
             if older is None or chunk in older:
                 stack.layers.append(Layer(chunk, 0, ALL_BLOCKS))
         return stack
@@ -108,6 +119,7 @@ class LayerTable:
 
     def has_dependents(self, volume: int) -> bool:
         """Return whether another volume was cloned from this one and still reads some of its chunks."""
+        # A rollback clones a volume from its own snapshot, which does not count.
         return volume in self.volumes and any(
             stack.origin is not None and stack.origin.volume == volume and stack.volume != volume
             for stack in self.stacks.values()
@@ -138,6 +150,7 @@ class LayerTable:
                     if not blocks:
                         return found
             origin = stack.origin
+            # A snapshot that was taken before the chunk was cloned does not see the origin.
             if origin is None or view < origin.sn:
                 return found
             # Look for the remaining blocks in the snapshot from which the chunk was cloned.
@@ -152,6 +165,7 @@ class LayerTable:
         """
         stack = self.stack(chunk, volume)
         position = stack.writable(self._retained(stack))
+        # A negative position means that there is no layer, or that a snapshot has frozen the top one.
         if position < 0:
             return chunk if self._is_empty(stack) else NEW_LAYER
         layer = stack.layers[position]
@@ -172,10 +186,12 @@ class LayerTable:
         origin = stack.origin
         snapshots = self._retained(stack)
         if origin is not None:
-            # These are the blocks that some view still reads from the origin. If there are none, the dependency can end
-            # without copying anything.
+            # These are the blocks that some view still reads from the origin. The oldest view that includes the clone
+            # decides, because it sees the fewest layers; -1 lies before every birth. If there are no such blocks, the
+            # dependency can end without copying anything.
             visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
             if origin.flatten or not visible:
+                # The base takes all blocks that earlier steps have not given it. Only the visible ones are copied.
                 filled = layers[0].owned if layers and layers[0].file == chunk else 0
                 return Move(chunk, 0, chunk, ALL_BLOCKS ^ filled, visible)
         # Start at the top, so that a block that several layers of a tier own moves only once.
@@ -215,8 +231,11 @@ class LayerTable:
         before = set(cuts.live)
         refusal = cuts.cut(request)
         versions = {version for stack in self.stacks_of(request.volume) for version in stack.versions}
-        # A chunk that has not changed since the first cut has the version 0.
+        # Backups identify a chunk's contents by its version, the `sn` of its last change, and a random stamp from the
+        # cut that followed. Keep only the stamps of versions that still exist. A chunk that has not changed since the
+        # first cut has the version 0.
         cuts.keep_stamps(versions | {0})
+        # The deletion of a snapshot may have left layers to merge.
         if before.difference(cuts.live):
             for stack in self.stacks_of(request.volume):
                 self._nominate(stack)
@@ -225,9 +244,11 @@ class LayerTable:
     def clone(self, request: CloneRequest, pairs: Iterable[tuple[int, int]]) -> CurveError | None:
         """Clone each (chunk, source chunk) that is not cloned yet, or return the reason for refusing to."""
         new = [pair for pair in pairs if pair[0] not in self.stacks]
+        # A repeated request succeeds even if the snapshot has been deleted since.
         if new and not self.has_view(request.source_volume, request.snapshot):
             return snapshot_gone_error(request.source_volume, request.snapshot)
         cuts = self.track(request.volume)
+        # The request comes from the MDS, so its number counts as confirmed.
         if request.sn > cuts.sn:
             cuts.sn = cuts.confirmed_sn = request.sn
         for chunk, source in new:
@@ -261,6 +282,8 @@ class LayerTable:
         This never needs space. A layer file keeps the space of discarded blocks until it is emptied or merged.
         """
         stack = self.stack(chunk, volume)
+        # Blocks that no file holds are zeros already. A clone takes ownership of them nevertheless, because its
+        # dependency on the origin ends once it owns every block.
         if stack.origin is not None or self.locate(chunk, volume, PRESENT, blocks):
             position = self._prepare_change(stack)
             self._assign(files, stack, position, len(stack.layers), blocks, 0)
@@ -335,6 +358,7 @@ class LayerTable:
     def _assign(self, files: ChunkFiles, stack: LayerStack, position: int, end: int, blocks: int, data: int) -> None:
         """Give `blocks` to the layer at `position`, taking them from the layers above it and below `end`.
 
+        Those layers are in the same tier, and would otherwise hide the new contents with older ones.
         The caller writes the blocks in `data` to the layer's file. The others become zeros.
         """
         stack.encoded = b""
@@ -363,6 +387,7 @@ class LayerTable:
         """Set the masks of a layer file, and delete the file if no data is left in it."""
         if is_layer(layer.file):
             before = layer.size
+            # A block keeps its space until the whole file is deleted, so `stored` only grows until then.
             layer.assign(owned, data, layer.stored | data if data else 0)
             self.size += layer.size - before
             self.file_count += int(data != 0) - int(before != 0)

@@ -4,6 +4,11 @@ The sender streams pieces of at most 1 MiB while writes continue. `meta` describ
 contents may be newer. The receiver replays the log from index + 1, which rewrites every block that changed in the
 meantime and deletes every chunk that was removed.
 
+A Raft snapshot is for a member that cannot catch up from the log, and is unrelated to the snapshots of a volume. `meta`
+is the checkpoint file, which lists the chunks and holds all other replicated state. A chunk file begins with its
+*head*, a header page and a table with the checksum of each block. A *layer* is a sparse file with the blocks that were
+written after a volume's snapshot, and is sent like a chunk.
+
 A *bad* block is corrupt or absent on a replica. A *missing* chunk has no file there. The *pool* is the disk's stock of
 preallocated chunk files, and *deferred writes* are committed writes that wait in memory because the disk is full.
 
@@ -94,9 +99,12 @@ class CopysetSource:
         self.index = meta.index
         self._copyset = copyset
         self._meta = meta
+        # When each chunk last changed, as of the snapshot's log index.
         self._changes = copyset.changes.copy()
         copyset.changes.on_snapshot_started(copyset.applied)
+        # Which blocks have changed. Unlike `_changes`, this record continues to grow during the transfer.
         self._recent = copyset.changes.recent
+        # The chunks of which only the changed blocks are sent.
         self._partial_chunks: frozenset[int] = frozenset()
         self._receiver: ReceiverState | None = None
         self._closed = False
@@ -110,7 +118,8 @@ class CopysetSource:
     async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         missing_chunks = set(self._meta.missing_chunks)
         # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
-        # `meta` lists the chunks that are missing here as ordinary ones, because they are sent from peers' copies.
+        # Which blocks this replica lacks, and since when, does not apply there and is cleared. `meta` lists the chunks
+        # that are missing here as ordinary ones, because they are sent from peers' copies.
         incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
         chunks = sorted({*self._meta.chunks, *missing_chunks})
         meta = replace(
@@ -139,6 +148,8 @@ class CopysetSource:
                     yield piece
                 continue
             if chunk is not None and chunk.bad:
+                # The receiver may hold one of the few copies of a dropped block, so the snapshot fails if no peer
+                # answers. Other bad blocks get only a brief attempt.
                 dropped = self._copyset.chunks.blocks_held_by_peers(chunk)
                 await self._repair_blocks(chunk_id, dropped)
                 # With deferred writes, the bad blocks are merely outdated, and `meta` carries their new contents.
@@ -187,6 +198,7 @@ class CopysetSource:
             # Send only written blocks, so that a layer file stays sparse.
             for offset, length in extents(sum(1 << block for block, entry in enumerate(entries) if entry)):
                 yield SnapshotPiece(name, DATA_START + first * BLOCK_SIZE + offset, data[offset : offset + length])
+        # The head comes last here, because the checksums are known only now.
         owner = self._copyset.owner(chunk_id)
         yield SnapshotPiece(name, 0, head_from_checksums(self._copyset.group, chunk_id, owner, table, lost))
 
@@ -261,6 +273,8 @@ class CopysetSource:
         for first, count in runs:
             recent = self._copyset.changes.recent
             receiver = self._receiver
+            # `recent` is another object, or None, if this replica has reloaded its state since the transfer began.
+            # Sending too much is always safe.
             if chunk.id not in self._partial_chunks or receiver is None or recent is None or recent is not self._recent:
                 yield first, count
             elif recent.covers(receiver.index):
@@ -342,7 +356,8 @@ class CopysetSink:
         path = self._path / piece.name
         handle = self._handles.get(piece.name)
         if handle is None:
-            # This is the first piece of a file. Files arrive one after another, so the previous one is complete.
+            # This is the first piece of a file, or any piece of a skipped one. Files arrive one after another, so the
+            # previous one is complete, and a file that was closed must not reappear.
             self._check_format(piece)
             await self._finish_chunk()
             if _parse_chunk_id(piece.name) in self._replaced_early or piece.name in self._closed_layers:
@@ -382,6 +397,7 @@ class CopysetSink:
 
         Every chunk can have a layer for each snapshot, so a copyset may have more of them than a process can open.
         """
+        # PREFIX is the prefix of ordinary chunk files.
         layers = {name: handle for name, handle in self._handles.items() if not name.startswith(PREFIX)}
         if len(layers) >= MAX_OPEN_LAYERS:
             for name, handle in layers.items():
@@ -463,7 +479,11 @@ class CopysetSink:
     async def _take_file(self, path: Path) -> bool:
         """Move a blank file from the pool to `path` for an incoming chunk, freeing old files if the pool is empty.
 
-        Return False if the chunk is skipped: there is no space, and this replica had no file for it before either.
+        If the pool is empty, these remedies are tried in order:
+
+        - Let the chunks that have arrived replace their old files, and wait for the pool to clean those.
+        - If the chunk has an old file and no freed file is expected, allocate one beyond the pool's size.
+        - If the chunk was missing here before, skip it and return False. It stays missing, and is fetched later.
 
         Raises:
             NoSpace: The pool is empty and this snapshot cannot free any file.
@@ -484,7 +504,8 @@ class CopysetSink:
                 expects_free_file = wait_seconds > 0 and self._pool.is_recycling
                 if not chunks.lacks_file(chunk_id) and not expects_free_file:
                     with suppress(NoSpace):
-                        # Exceeding the pool's size is temporary, because this file will replace the chunk's old one.
+                        # Exceeding the pool's size is temporary, because this file will replace the chunk's old one. It
+                        # may therefore use all but a quarter of the space that is left free for checkpoints.
                         self._pool.take_or_allocate(path, share=4)
                         return True
                 if wait_seconds <= 0 and chunk_id in chunks.missing_chunks:
@@ -515,6 +536,7 @@ class CopysetSink:
                 del self._handles[name]
                 self._old_files.append(copyset.chunks.replace_file(chunk_id, self._path / name, self._index))
                 self._replaced_early[chunk_id] = copyset.applied
+                # Any later log entry for the chunk changes this record, which is how `_overwritten` notices it.
                 copyset.changes.record(chunk_id, copyset.applied, 0, CHUNK_SIZE)
         if self._old_files:
             await loop.run_in_executor(copyset.context.io, fsync_directory, copyset.path)
@@ -552,7 +574,11 @@ class CopysetSink:
         return not (chunk_id in self._copyset.deferred or chunk_id in chunks.held or chunks.lacks_file(chunk_id))
 
     def _overwritten(self) -> set[int]:
-        """Return the chunks installed ahead of the snapshot's commit that older log entries then overwrote."""
+        """Return the chunks installed ahead of the snapshot's commit that older log entries then overwrote.
+
+        Such an entry has put old data into a newer file. The replay after the commit would not correct that, because it
+        begins after the snapshot's index.
+        """
         return {
             each for each, applied in self._replaced_early.items() if self._copyset.changes.last.get(each) != applied
         }
@@ -586,6 +612,7 @@ class CopysetSink:
             meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id in kept or chunk_id not in delta.unchanged]
             meta.incomplete_chunks = [each for each in meta.incomplete_chunks if each[0] not in delta.unchanged]
             files[change_index.FILE] = delta.changes
+        # The skipped chunks become missing ones, which any peer that has reached the snapshot's index can supply.
         meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id not in self._skipped]
         meta.missing_chunks = sorted(self._skipped)
         meta.since = [index] * len(self._skipped)
@@ -599,6 +626,7 @@ class CopysetSink:
         loop = asyncio.get_running_loop()
         async with copyset.checkpoint_lock:
             copyset.chunks.check_not_removed()
+            # The sender will not send the kept chunks, so they must still be intact here.
             if bad := kept & self._lacking():
                 raise Aborted(
                     f"cannot install the Raft snapshot: it reuses {len(bad)} local chunks that have gone bad",
@@ -624,8 +652,8 @@ class CopysetSink:
                 if old is not None:
                     await retry_until_space(copyset.path, lambda: self._discard(old))
             except OSError as error:
-                # After the commit point, the old replica must not continue. The next startup completes the
-                # installation.
+                # If the `incoming` directory is gone, `make_ready` has committed the snapshot, and the old replica must
+                # not continue. The next startup completes the installation.
                 raise (disk_failed if self._path.exists() else data_lost)(error, self._path) from error
 
     async def _discard(self, old: Path) -> None:

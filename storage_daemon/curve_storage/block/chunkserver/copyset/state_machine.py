@@ -1,16 +1,30 @@
 """The replicated state machine of a copyset: its chunks, and which writers may change them.
 
 `apply` is synchronous, writes only to the page cache, and bases its decisions only on replicated state, so replicas
-never diverge. If this particular disk has no space for a write, the data is kept as a deferred write.
+never diverge. If this particular disk has no space for a write, the data waits in memory as a *deferred write*.
 
-A checkpoint first makes the chunk files durable and then writes the `meta` file. `meta` holds the writer table exactly
-as it was at the checkpoint's log index. With a newer table, the replay would treat commands as duplicates although
-their data is not on the disk.
+A *checkpoint* first makes the chunk files durable and then writes the `meta` file. After a crash, the log is replayed
+from there. `meta` holds the *writer table*, which fences writers and recognizes retries, exactly as it was at the
+checkpoint's log index. With a newer table, the replay would treat commands as duplicates although their data is not on
+the disk.
 
 A write passes through two steps. `apply` checks that the chunk belongs to the volume, that the writer is not fenced and
 that the request is no duplicate, and queues the data. After the replies have been sent, `flush_applied` writes the
-queue to the chunk files. A volume that has snapshots or is a clone is called *layered*: its `LayerTable` chooses the
-file for each write. The package's docstring defines the other terms.
+queue to the chunk files. While an entry is being applied, its log index is `applied + 1`.
+
+These terms are used below:
+
+- `sn` is a volume's snapshot sequence number, which every write carries and each snapshot raises. A volume that has had
+  snapshots or is a clone is *layered*: its `LayerTable` chooses the file for each write, which is either the chunk's
+  own or a sparse *layer* on top of it.
+- A *hold* delays the replies to a volume's writes while a snapshot of a group of volumes is being taken.
+- An *external payload* is the data of a large write that was stored in the chunk file instead of in the write-ahead log
+  (WAL), before its entry was applied. A replay of an earlier write must never overwrite it, so `payloads.on_discard`
+  makes a freed range use the WAL until a checkpoint has passed.
+- A *bad* block is corrupt or absent on this replica, and a *missing* chunk has no file here. Both are fetched from
+  peers.
+- An *unrestored* block of a volume that is being restored is still only in the backup. FILL commands supply such
+  blocks. A client's write also ends that state, so that a later FILL does not overwrite it.
 """
 
 from __future__ import annotations
@@ -151,11 +165,13 @@ class Copyset:
         self.applied = self.applied_term = 0
         # The log index of the last checkpoint.
         self._durable = 0
+        # Whether the next checkpoint must rewrite `meta` even if nothing has changed.
         self._meta_corrupt = False
         # The chunks in which a discard has left no written block. A checkpoint frees their files.
         self._emptied: set[int] = set()
         # The writes that wait for `flush_applied`.
         self._unwritten: list[_AcceptedWrite] = []
+        # When each chunk last changed, so that a Raft snapshot can omit what its receiver has.
         self.changes = change_index.ChangeIndex()
         self.deferred = DeferredWrites()
         self.has_deferred_writes = False
@@ -227,6 +243,7 @@ class Copyset:
         recent = self.changes.recent
         has_layers = self.layers.file_count > 0
         for position, write in enumerate(unwritten):
+            # This is `changes.record`, inlined. `applied` is an upper bound on the write's log index.
             changed[write.file] = applied
             if recent is not None:
                 recent.record(write.file, write.offset, len(write.data))
@@ -298,6 +315,7 @@ class Copyset:
         chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
             return False
+        # This replica never received the data of the write, so it must fetch the blocks from a peer.
         if change.is_unknown:
             chunk.mark_corrupted(change.blocks)
             # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents.
@@ -373,7 +391,11 @@ class Copyset:
         self.changes.remove(files)
 
     def _reserve_deferred(self, meta: CopysetMeta) -> None:
-        """Keep external payloads out of the chunks for which a checkpoint has changes that a restart would repeat."""
+        """Keep external payloads out of the chunks for which a checkpoint has changes that a restart would repeat.
+
+        After a restart, those deferred changes are written again, and would overwrite the only copy of such a payload.
+        The index `meta.index + 1` keeps the chunks reserved until a later checkpoint has replaced this one.
+        """
         for chunk_id in sorted({chunk_id for chunk_id, _ in meta.deferred}):
             self.payloads.on_discard(chunk_id, meta.index + 1)
 
@@ -451,7 +473,11 @@ class Copyset:
     def _check_sn(self, meta: ChunkMeta | VectorMeta) -> CurveError | None:
         """Compare a mutation's snapshot sequence number with the volume's, and return the refusal if it is not valid.
 
-        This comes before the writer table notes the request, because the writer repeats it under the same number.
+        A lower number is refused, because a snapshot has frozen its writes. A higher one means that the writer has
+        learned of a new snapshot from another copyset, and is adopted.
+
+        This comes before the writer table notes the request, because the writer repeats a refused request with the new
+        `sn` but the same `seq`, and that must not count as a duplicate.
         """
         if self.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
             return fenced_error(meta.volume, self.writers.epoch(meta.volume))
@@ -459,7 +485,8 @@ class Copyset:
         if meta.sn < cuts.sn:
             return old_sequence_error(meta.volume, cuts.sn)
         if meta.sn > cuts.sn:
-            # The leader cannot rule this out, because several such requests may be proposed before one is applied.
+            # Only one number may be ahead of the MDS, because each freezes the volume's chunks and so takes space. The
+            # leader cannot rule this out, because several such requests may be proposed before one is applied.
             if cuts.is_unannounced:
                 return unannounced_sequence_error(meta.volume, meta.sn)
             cuts.advance(meta.sn)
@@ -546,7 +573,8 @@ class Copyset:
         is_restoring = len(self.allocations.unrestored) > 0
         layered = sn != 0 or volume in self.layers.volumes
         if layered:
-            # A writer must not be able to leave an entry in a copyset in which its volume has no chunks.
+            # `_check_sn` adds the volume to the layer table. A writer must not be able to cause that in a copyset in
+            # which its volume has no chunks.
             first_chunk, _seq, _offset, _length = extents[0]
             if not self.allocations.permits(first_chunk, volume):
                 return self._not_allocated(first_chunk, volume, epoch, generation)
@@ -640,7 +668,8 @@ class Copyset:
         """
         peers = self.context.peers
         io = self.context.io
-        # During a replay, blocks that later entries have overwritten only seem to be bad.
+        # The blocks of an unapplied entry have no checksums yet. Until an entry of the current term has been applied, a
+        # replay may be in progress, in which blocks that later entries have overwritten only seem to be bad.
         if peers is None or index > self.applied or self.applied_term != self.term:
             return False
         bad: list[int] = []
@@ -674,6 +703,7 @@ class Copyset:
         repaired = 0
         for position, entry in enumerate(entries):
             block = first + position
+            # A block with a deferred change is skipped, because that change will replace it when there is space.
             if self.is_bad(chunk, block) and not (self.has_deferred_writes and self.deferred.covers(chunk_id, block)):
                 has_space = not entry or self.chunks.has_space(chunk, block * BLOCK_SIZE, BLOCK_SIZE)
                 if not has_space or not chunk.install(
@@ -756,6 +786,7 @@ class Copyset:
             self.chunks.delete(emptied)
             self.changes.remove(emptied)
             self.changes.on_checkpoint(learners=bool(self.membership.learners))
+            # Chunks that were emptied during this checkpoint wait for the next one.
             self._emptied = self._still_empty()
             self.context.files.trim()
             return meta.index

@@ -4,6 +4,14 @@ Every write carries the volume's snapshot sequence number, `sn`. A snapshot is i
 the writes whose `sn` is at most that number. The MDS takes it by sending a *cut* with a higher `sn` to each copyset of
 the volume, which from then on refuses writes with a lower one. The cut does not reach all copysets at once, so a writer
 may bring the new number to this copyset before the MDS does.
+
+A cut lists all snapshots that should exist, so the same command also deletes snapshots. For a snapshot of a group of
+volumes it includes a *hold*: the copyset delays its replies to the volume's writes until all volumes have been cut.
+
+A chunk's *version* is the `sn` of its last change, and becomes *final* when a cut has raised the number above it.
+Backups recognize unchanged chunks by their versions. After the disks are reverted to an earlier state, a version can
+recur with other contents, so each cut also carries a random *stamp*. For example, with the stamps [(6, a), (9, b)],
+versions up to 5 have the stamp a, versions 6 to 8 have b, and version 9 is not final yet.
 """
 
 from __future__ import annotations
@@ -23,7 +31,7 @@ class VolumeCuts(msgspec.Struct):
     A cut is the Raft command that takes or deletes snapshots. Taking one raises the volume's sequence number.
 
     Attributes:
-        version: The version of the latest CUT command.
+        version: The number with which the MDS orders cuts, from the latest one. It is unrelated to chunk versions.
         sn: The sequence number that writes must carry.
         confirmed_sn: The highest sequence number that came from the MDS, and not only from a writer.
         live: The snapshots in ascending order. Those from `confirmed_sn` on are provisional (see `advance`).
@@ -62,7 +70,9 @@ class VolumeCuts(msgspec.Struct):
         """Adopt the sequence number and snapshot list of a newer CUT command, or return the error if it is refused."""
         # A listed snapshot that the MDS has not confirmed before is new. Other cuts only delete snapshots.
         is_taking = any(snapshot >= self.confirmed_sn for snapshot in request.live)
-        # A write with the new number may have been acknowledged already, which is what a hold must prevent.
+        # If a writer is beyond the cut's number, the snapshot would lack writes that were acknowledged before it was
+        # taken. A writer at exactly that number is the usual race, and matters only with a hold: one of its writes may
+        # have been acknowledged already, which is what the hold must prevent.
         if is_taking and (request.sn < self.sn or (request.hold_ms and request.sn == self.sn)):
             return FailedPrecondition(
                 f"cannot take a consistent snapshot: a writer is already using the sequence number {self.sn}",

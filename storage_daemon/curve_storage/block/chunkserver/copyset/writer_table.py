@@ -85,7 +85,10 @@ class WriterTable:
             self._fences[volume] = epoch
 
     def expired_tombstones(self) -> list[int]:
-        """Return some of the oldest deleted volumes, which need no longer be remembered to reject late requests."""
+        """Return some of the oldest deleted volumes, which need no longer be remembered to reject late requests.
+
+        The leader puts them into its next command to delete a volume, so that all replicas forget the same ones.
+        """
         surplus = min(len(self._deleted) - MAX_TOMBSTONES, _MAX_EXPIRED_PER_COMMAND)
         return list(islice(self._deleted, surplus)) if surplus > 0 else []
 

@@ -12,9 +12,10 @@ set and the entry matches its data. In every other case it is *bad* and must be 
 corrupt sector in the header, the table or the data can therefore never turn data into zeros. A file whose contents all
 have to be fetched simply has every bit set and every entry 0.
 
-Data is written to the page cache immediately, but the header and the table only at checkpoints. A crash can leave any
-mixture of old and new pages, which the replay of the log repairs before any request is served. A large write
-to unwritten blocks is synced before its log entry instead (see `payload_write`), and the replay sets its checksums.
+Data is written to the page cache immediately, but the header and the table (together, the *head*) only at
+*checkpoints*, when the replica syncs its files. A crash can leave any mixture of old and new pages, which the replay of
+the Raft log since the last checkpoint repairs before any request is served. A large write to unwritten blocks is synced
+before its log entry instead (see `payload_write`), and the replay sets its checksums.
 """
 
 from __future__ import annotations
@@ -181,7 +182,8 @@ class ChunkFile:
             self.bad.update(self._inconsistent_blocks())
         elif self._raw_table != _BLANK_TABLE or raw.count(0, 0, HEADER_SIZE) < HEADER_SIZE - 1:
             # The header is corrupt. Checksums still verify their blocks, but nothing proves that the other blocks are
-            # unwritten. A blank header, even with one flipped bit, belongs to an emptied chunk and is not handled here.
+            # unwritten. The condition excludes a head that is all zeros, apart from at most one damaged byte in the
+            # header. That is the blank file of an emptied chunk, in which every block is unwritten.
             self.bad.update(block for block in range(BLOCKS) if not self.table[block])
             self._bitmap[:] = _FULL_BITMAP
         for block in self.bad:
@@ -379,6 +381,7 @@ class ChunkFile:
         else:
             # One checksum over all blocks is faster than one for each. Check them singly only if that fails.
             expected = combine_checksums(table[block : block + (len(data) >> _SHIFT)])
+            # The result is negative if one of the blocks has no checksum.
             if expected >= 0 and expected == crc32c(data):
                 return []
         failed = []

@@ -14,15 +14,25 @@ shows which blocks were written.
 
 Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
 count against `chunk_files.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it
-afterwards.
+afterwards. The *target* is the number of files that remains.
 
-A pool whose size is a percentage leaves headroom on a file system that it shares (see `pool_size`). It also holds the
-space that the WAL has yet to take in the file `log-space`, so that other pools and caches do not count on it.
-Preallocated files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
+Three kinds of space are set aside:
+
+- The *reserve* is a number of free files. Leaders admit no new chunks into it, so it remains for writes that are
+  already committed and cannot be refused.
+- The *margin* is free space of the file system for checkpoints, with which replicas save their state. Preallocation and
+  layers leave all of it, but a committed write that finds the pool empty may use a part.
+- The *headroom* is free space on a file system that is shared with other programs, so that the kubelet does not evict
+  pods. Only a pool whose size is a percentage leaves it (see `pool_size`).
+
+On a shared file system, such a pool also holds the space that the write-ahead log (WAL) has yet to take in the file
+`log-space`, so that other pools and caches do not count on it. Preallocated files are the capacity that the MDS has
+promised to volumes, so they stay if others fill the disk.
 
 A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. Everything
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
-its own thread.
+its own thread. Both threads take names from the queues without a lock, so they catch IndexError instead of testing
+whether a queue is empty.
 """
 
 from __future__ import annotations
@@ -125,8 +135,10 @@ class ChunkPool:
         self._clean: deque[str] = deque()
         self._ready: deque[str] = deque()
         self._dirty: deque[str] = deque()
-        # Free files that the worker is moving to `ready`.
+        # The number of free files, 0 or 1, that the worker is moving to `ready`. They are in no queue, but count as
+        # free.
         self._staging = 0
+        # The files in copysets and in the trash.
         self._used = 0
         # All existing files, whether in the pool or in use.
         self._total = 0
@@ -199,6 +211,7 @@ class ChunkPool:
         """Set the pool's size from the stored result for `setting`, or calculate it if that is missing or outdated."""
         size = pool_size.load(self._root)
         if size is None or pool_size.is_outdated(self._root, size, setting):
+            # This is the space that the WAL has taken, including what `log-space` holds for it.
             log_bytes = self._log_size - self._log_growth() + self._log_space
             size = pool_size.calculate(self._root, setting, size, self._total, log_bytes, self._log_size)
             self._provisional = size
@@ -260,6 +273,7 @@ class ChunkPool:
         if destination.name.startswith(LAYER_PREFIX):
             self._create_layer(destination, FILE_SIZE)
             return
+        # The file of a deleted chunk with the same ID may still have this name, while it waits to be recycled.
         if self.released:
             self.released.free_name(destination)
         if not self._ready:
@@ -280,6 +294,7 @@ class ChunkPool:
             NoSpace: Less than 1 / `share` of the margin, or too little of a shared file system, would remain.
         """
         if destination.name.startswith(LAYER_PREFIX):
+            # Committed data needs room only for the layer's header and table, whereas `take` demands a whole chunk.
             self._create_layer(destination, DATA_START)
             return
         try:
@@ -288,6 +303,7 @@ class ChunkPool:
         except NoSpace:
             path = self._directories["new"] / self._new_name()
             try:
+                # The WAL must still be able to grow by the part that `log-space` does not hold for it.
                 log_growth = max(0, self._log_growth() - self._log_space)
                 self._check_margin(share, log_growth)
                 self._check_headroom(log_growth)
@@ -407,8 +423,10 @@ class ChunkPool:
         Call this regularly. May raise DiskFailed.
         """
         before = self.layer_share
+        # The target never falls below one file.
         self.layer_share = min(size // FILE_SIZE, self._size - 1)
         self._layer_credit = 0
+        # Layers have freed space, so preallocation can resume at once.
         if self.layer_share < before:
             self._retry_at = 0.0
             self._wake.set()
@@ -423,6 +441,8 @@ class ChunkPool:
 
         A free chunk file is deleted if that is necessary. May raise DiskFailed.
         """
+        # Checking the file system for every write would be slow. A successful check or a deleted file proves that there
+        # is room for one more chunk file, so layers may then grow by that much.
         if self._layer_credit < length:
             try:
                 if not (self._has_margin() or self.delete_free_file()):
@@ -557,13 +577,14 @@ class ChunkPool:
         return False
 
     def _format_batch(self, *, first: bool = False) -> bool:
-        """Preallocate a few chunk files, and return whether any were created.
+        """Preallocate a few chunk files, and return whether there was progress.
 
         With `first`, stop at the `chunk_files.first_batch` files that the chunkserver needs to become ready.
         """
         total = self._total
         goal = min(self._config.first_batch, self._target) if first else self._target
         missing = min(_FORMAT_BATCH, goal - total)
+        # Without `first`, reaching the goal means that preallocation is complete.
         if missing <= 0:
             if not first:
                 self._message = ""
@@ -593,6 +614,7 @@ class ChunkPool:
             # Keep this a single statement without calls, because the event loop's thread updates the counter too.
             self._total += count
             self._new.extend(created)
+        # The second case is that `_stop_at_headroom` has lowered the target. Another step then stores the size.
         return bool(created) or self._total >= self._target
 
     def _stop_at_headroom(self, files: int) -> bool:

@@ -1,4 +1,8 @@
-"""Report the state of a chunkserver's disk in heartbeats, and build the errors for clients when it is full."""
+"""Report the state of a chunkserver's disk in heartbeats, and build the errors for clients when it is full.
+
+The *pool* is the disk's stock of preallocated chunk files, and preallocating them is called *formatting*. The pool is
+*full* once only its reserve is free, which is kept for committed writes. That does not count while it is still growing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Write the payload of a log entry durably to its place in a chunk file, ahead of its record in the write-ahead log."""
+"""Write the payload of a log entry durably to its place in a chunk file, ahead of its record in the write-ahead log.
+
+This lets the data of a large write reach the disk once instead of twice: the write-ahead log (WAL) then records only
+its checksums. `copyset.external_payloads` decides which writes qualify. The constructor runs on the event loop, and if
+it fails, the data simply goes to the WAL. `write` and `sync` run later in a thread, when the log record already omits
+the data, so their errors are reported as a loss of data.
+"""
 
 from __future__ import annotations
 

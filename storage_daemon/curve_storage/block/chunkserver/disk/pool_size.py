@@ -105,8 +105,10 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     else:
         shared = headroom.is_node_disk(root) or foreign > total * _MAX_FOREIGN_FRACTION
     percent = _AUTO_PERCENT if setting == "auto" else float(setting[:-1])
+    # "auto" covers both the chunk files and the WAL, whereas an explicit percentage is for the chunk files alone.
     size = int((free + own + log_bytes) * percent / 100) - (log_size if setting == "auto" else 0)
     if shared:
+        # The pool may grow only into what remains after the headroom and the future growth of the WAL.
         log_growth = max(0, log_size - log_bytes)
         size = min(size, own + max(0, spare_bytes(root) - log_growth))
     # Only a change of the setting may take away capacity that the pool has already.

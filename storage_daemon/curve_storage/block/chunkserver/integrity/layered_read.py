@@ -4,6 +4,10 @@ A chunk with snapshots is stored in several files, its *layers*. A *view* is a s
 current contents. A *mask* is a set of blocks as an integer, and the *places* of a read are the (file, mask) pairs that
 say which blocks come from which file. See `copyset.layer_stack`. Blocks move between files in the background, when the
 layers of a deleted snapshot are merged.
+
+A repair *fetches* blocks from a peer, which may have applied more of the Raft log than this replica, so that its file
+no longer matches the local places. A *read barrier* waits until this replica has applied everything that is committed,
+which ends that risk. `copyset.fetches` counts the fetches, and `confirmed_fetches` those that a barrier has followed.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A copy is accepted only from a replica that has applied at least as much of the log as this one, or at least the last
 entry that is known to have changed the block. A replica that lags could return an outdated block with a valid checksum.
+
+A *bad* block fails its checksum or is absent on this replica, and a *missing* chunk has no local file at all. A
+*deferred write* is committed but waits in memory because the disk is full. A replica may drop it once `peers_hold` has
+shown that the others have the data, and repairs the blocks when there is space again.
 """
 
 from __future__ import annotations
@@ -188,6 +192,7 @@ class Repairer:
             (min(window) * BLOCK_SIZE, (max(window) + 1 - min(window)) * BLOCK_SIZE) for window in windows.values()
         ]
         membership = copyset.membership
+        # `outgoing` has the old voters during a change of membership.
         voters = {*membership.voters, *membership.outgoing} - {self._member_id}
 
         async def member_holds(member_id: int) -> bool:
@@ -205,7 +210,10 @@ class Repairer:
         return bool(voters) and len(others) > 1 and all(await asyncio.gather(*map(member_holds, others)))
 
     async def has_file(self, member_id: int, copyset: Copyset, chunk: int) -> bool:
-        """Return whether a member that has caught up with this replica has a file for the chunk."""
+        """Return whether a member that has caught up with this replica has a file for the chunk.
+
+        A leader asks this about a member that is too full to create files, but can still take writes to existing ones.
+        """
         request = FetchRequest(copyset.group, chunk, 0, BLOCK_SIZE, copyset.applied)
         for attempt in range(_MAX_ATTEMPTS):
             if attempt:
@@ -247,6 +255,7 @@ class Repairer:
             for member_id in others:
                 try:
                     blocks = verify_reply(*await self._replicas.fetch(member_id, request), count, where)
+                    # The peer may be ahead of this replica, which readers of snapshots must know (see `layered_read`).
                     copyset.fetches += 1
                     return blocks
                 except Corruption as error:
@@ -262,13 +271,16 @@ class Repairer:
             if attempt < _MAX_ATTEMPTS - 1:
                 await self._sleep(_RETRY_DELAY)
         detail = "; ".join(f"chunkserver {member_id}: {reason}" for member_id, reason in reasons.items())
+        # A member that did not answer may have a good copy, so the data does not count as lost. The exception is a
+        # caller that does not wait, once another member has reported its copy as bad.
         if any_unavailable and (wait_for_peers or not any_corrupt):
             raise Unavailable(
                 f"{count} block(s) are bad on this replica and no other replica could be asked for a copy ({detail})",
                 where=where,
                 todo="Bring the copyset's other chunkservers back",
             )
-        # The heartbeats report the damage of a single replica, with the volume.
+        # With peers, the loss is counted in a metric. A copyset with a single replica, as of a local volume, records
+        # the chunk instead, so that the heartbeats can report the damaged volume.
         if others:
             _lost.inc(count)
         else:

@@ -4,8 +4,13 @@ The scrub bypasses the page cache. It checks each block against its checksum, ea
 against the copy in memory, and each copyset's `meta` file against its own checksum. Every chunk has a fixed slot in the
 interval, based on the wall clock, so restarts neither postpone the scrub nor trigger it.
 
-The same task creates files for missing chunks as soon as the pool has any, and promptly repairs blocks that are known
-to be bad.
+The same task promptly repairs, even if the scrub is disabled, what is already known to need it:
+
+- *Bad* blocks, which are corrupt or absent on this replica.
+- *Missing* chunks, which have no local file, usually because the disk was full. They get a file as soon as a
+  preallocated one is free, and all its blocks then count as bad.
+- *Damaged* chunks, whose repair has failed because the copyset has no other replica. They are checked again so that
+  they are no longer reported once their blocks have been overwritten or deleted.
 """
 
 from __future__ import annotations
@@ -77,7 +82,8 @@ class Scrubber:
         self._small_files = small_files
         # The monotonic time before which the repair of each (Raft group, chunk) is not attempted again.
         self._retry_at: dict[tuple[int, int], float] = {}
-        # Also cover the slots that passed while this process was restarting.
+        # The slot from which the schedule starts. It lies in the past to cover the slots that passed while this process
+        # was restarting, but by at most a twentieth of the interval, so that a restart repeats little work.
         self._started = self._slot(min(_RESTART_LOOKBACK, config.interval / 20))
         self._verified_slot: dict[int, int] = {}
         """For each Raft group, the last time slot whose chunks have been verified.
@@ -213,6 +219,7 @@ class Scrubber:
                 return
             length = count * BLOCK_SIZE
             data, bad = await read_checked(copyset, chunk, first * BLOCK_SIZE, length)
+            # `data` is None if the file was closed during the read.
             if data is not None and bad:
                 await self._repair(copyset, chunk_id, bad)
             _scrubbed.inc(length)

@@ -124,6 +124,7 @@ async def _read_deferred(
             data, bad = await read_checked(copyset, chunk, offset, length)
         elif chunk_id in copyset.chunks.missing_chunks:
             blocks = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
+            # Peers are asked only if the deferred writes do not cover the whole range.
             overlaid, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
             if not unknown:
                 return overlaid, []
@@ -132,6 +133,7 @@ async def _read_deferred(
             data = await _read_from_peers(copyset, chunk_id, offset, length, repairer)
             return copyset.deferred.overlay(chunk_id, offset, data, (), changes)
         else:
+            # The chunk was created by the deferred writes, so all its other blocks are zeros.
             data = bytes(length)
     return copyset.deferred.overlay(chunk_id, offset, data, bad)
 
@@ -139,7 +141,8 @@ async def _read_deferred(
 async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
     """Before serving a peer's fetch that asks for durable data, sync any repaired blocks of the chunk to disk.
 
-    This takes a checkpoint if necessary, and returns `copyset`.
+    The peer is about to drop its own copy. Repaired blocks are not in the Raft log, so a power failure would lose them
+    here until a checkpoint has synced the file. This takes one if necessary, and returns `copyset`.
 
     Raises:
         StoreReadOnly, DiskFailed: The checkpoint failed.
@@ -165,6 +168,8 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
         raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
     chunk = copyset.chunks.get(request.chunk)
     data: Buffer | None = bytes(request.length)
+    # Without a file, the blocks outside the deferred writes are unknown if the chunk is missing, and zeros if it is
+    # new.
     bad: Sequence[int] = range(first, first + count) if request.chunk in copyset.chunks.missing_chunks else ()
     if chunk is not None:
         data, bad = await read_checked(copyset, chunk, request.offset, request.length)
@@ -245,7 +250,8 @@ async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: 
         if chunk.stale:
             return None, []
     bad = chunk.verify(offset, data)
-    # A write may have raced with the read in the thread. A block is only bad if it also fails when reread here.
+    # A write may have raced with the read in the thread, so `is_bad` rereads the blocks on the event loop, where no
+    # write can interfere. If all are good, only `data` is outdated. Otherwise the caller must repair or fail anyway.
     if bad and not any(copyset.is_bad(chunk, block) for block in bad):
         data = chunk.read_blocking(offset, length)
         bad = chunk.verify(offset, data)
