@@ -303,6 +303,26 @@ spec:
                 type: object
                 default:
                   enabled: true
+              credentials:
+                description: Any change replaces both CAs, all certificates and the token keys within minutes. The
+                  condition CredentialsReplaced shows the progress
+                properties:
+                  generation:
+                    default: 0
+                    description: Increase this number to replace the credentials after a leak
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  compromisedNodes:
+                    items:
+                      maxLength: 253
+                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    description: Nodes that an intruder has controlled. They get no certificate, and no new key
+                      is written while one of them could read it
+                type: object
               placement:
                 description: Default placement for daemons that do not set their own
                 properties:

@@ -118,7 +118,7 @@ TEXTS: dict[str, dict[str, str]] = {
         "heartbeat.offline_after": "Seconds without a heartbeat until a chunkserver's replicas are rebuilt",
         "heartbeat.grace": "Seconds after a leader change during which no chunkserver is marked offline",
         "session_ttl": "Seconds an open volume's session lives without being refreshed",
-        "token_ttl": "Seconds a data token is valid; clients renew it in time",
+        "token_ttl": "Seconds a data token is valid, at most 86400; clients renew it in time",
         "trash_retention": "Seconds a deleted volume can be recovered",
         "over_provisioning": "Maximum total size of all volumes, as a multiple of the usable space",
         "min_volume_size": "Smallest volume",

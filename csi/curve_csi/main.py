@@ -29,13 +29,15 @@ from curve_csi.spec import topology
 from curve_kube import credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
+from curve_storage.client import node_certificate
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.config import ClientConfig
+from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.server import create_server, listen
-from curve_storage.startup.config import load
+from curve_storage.startup.config import TlsFiles, load
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 
 DRIVERS = {"block": block.SERVICES, "fs": fs.SERVICES}
@@ -96,8 +98,23 @@ class Driver:
             await self._register(each)
         if options.http:
             host, _, port = options.http.rpartition(":")
-            self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._readiness_problem)
+            self._http = HttpEndpoint(
+                host,
+                int(port),
+                metrics.registry(),
+                lambda: None,
+                self._readiness_problem,
+                credentials=CredentialFiles(self._find_tls_files),
+            )
             await self._http.start()
+
+    def _find_tls_files(self) -> list[TlsFiles | None]:
+        """Return the files with which this process, or on a node the volume host, connects to the cluster."""
+        options = self._options
+        if options.client is None:
+            return []
+        environ = {node_certificate.DIRECTORY_VARIABLE: str(options.certificate)} if options.signer else {}
+        return [load_client_config(options.client, environ).tls]
 
     async def _serve(self, options: Options) -> None:
         """Start the gRPC services of one driver, and their background tasks."""

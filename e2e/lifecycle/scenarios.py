@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from e2e.lifecycle import certificates, settings
+from e2e.lifecycle import certificates, compromise, settings
 from e2e.lifecycle.installation import BUCKET, IN_S3, SMALL_DISK, LifecycleInstallation
 from e2e.smoke import faults
 from testkit.installation.install import CLUSTER, NAMESPACE, disks, split_image_reference
@@ -279,6 +279,7 @@ SCENARIOS = (
     Scenario("replace-disk", "replace a disk", replace_disk),
     Scenario("lose-member", "lose a member of etcd", lose_member),
     Scenario("lose-node", "lose a node", lose_node, 60.0),
+    Scenario("compromised-node", "recover from a compromised node", compromise.replace_credentials, 60.0),
     Scenario("backup", "back up on a schedule", back_up),
     Scenario("restore", "lose all of etcd, and restore it", restore),
     Scenario("settings", "change every allowed setting", change_settings),

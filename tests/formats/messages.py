@@ -22,6 +22,7 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import claim_backups
 from curve_storage.block.chunkserver.copyset import commands, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
+from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.consensus.entry import COMMAND, CONFIG, LogEntry, pack_membership, unpack_membership
 from curve_storage.consensus.host import codec
@@ -210,7 +211,9 @@ class Credentials(Sample):
     def check(self, directory: Path) -> None:
         ring = token.Keyring.load(directory / "keyring")
         ticket = (directory / "ticket").read_bytes()
-        assert token.TokenVerifier(ring).verify((directory / "token").read_bytes()) == self._CLAIMS
+        clock = ManualClock(start=0)
+        clock.advance(self._CLAIMS.expires - 60 - clock.wall())
+        assert token.TokenVerifier(ring, clock).verify((directory / "token").read_bytes()) == self._CLAIMS
         assert attributes(tickets.verify(ticket, ring, self._CLAIMS), self._TICKET) == self._TICKET
         assert keyring.load(directory / "master-keys") == self._MASTER_KEYS
 

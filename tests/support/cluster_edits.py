@@ -122,6 +122,8 @@ EDITS = (
            metaserver__worker__serviceAccountName="default"),
     *_safe("no daemon depends on the dashboard", dashboard__enabled=True, dashboard__actions__enabled=True,
            dashboard__resources={"requests": {"cpu": "1"}}, dashboard__placement=PLACEMENT),
+    *_safe("the credentials are replaced in phases that the pods confirm", credentials__generation=1,
+           credentials__compromisedNodes=["n9"]),
     *_safe("metaservers report their address at every start", metaserver__port=6810),
     *_safe("new metaservers follow it; those that are no longer wanted run until they are drained",
            metaserver__count=5, metaserver__nodes=["n0"], metaserver__directory="/srv/meta"),

@@ -56,6 +56,10 @@ class FakeKubelet:
         self._serving: list[str] = []
         self.dead: set[str] = set()
         """The StatefulSets whose node or disk is simulated as lost."""
+        self.updates_all_pods = False
+        """Whether the files of every running pod are updated, and not only those of the MDS and snapshotclone."""
+        self.stale: set[str] = set()
+        """The pods that `updates_all_pods` leaves out."""
 
     def address(self, pod: str) -> str:
         return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
@@ -78,6 +82,8 @@ class FakeKubelet:
                 (self.directory / f"{service}.{self._namespace}.svc").write_text(self.service_address(service))
             # The pod may have been deleted, or its Secrets and ConfigMaps may not exist yet.
             with suppress(NotFound):
+                if self.updates_all_pods and uid in self._processes and name not in self.stale:
+                    await self._project(pod)
                 if component_of(from_manifest(Pod, pod)) == "etcd":
                     await self._member(pod)
                     continue

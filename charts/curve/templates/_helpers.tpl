@@ -92,6 +92,27 @@ readinessProbe:
 {{- end }}
 {{- end }}
 
+{{- /* The NetworkPolicy peer for the pods of the operator that manages this release's cluster, as JSON. */}}
+{{- define "curve.operatorPeer" }}
+{{- $namespace := .Values.networkPolicy.operatorNamespace }}
+{{- if and (not $namespace) (.Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster") }}
+{{- $found := lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name }}
+{{- $namespace = dig "metadata" "annotations" "operator.curve.io/operator" "" $found | splitList "/" | first }}
+{{- end }}
+{{- /* No operator has claimed a new cluster yet. Only administrators can create the bindings that reveal where they run. */}}
+{{- $namespaces := list $namespace | compact }}
+{{- if not (or $namespace .Values.operator.enabled) }}
+{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "curve-operator" }}
+{{- range .subjects }}{{ $namespaces = append $namespaces .namespace | compact | uniq }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- /* Anyone who can create pods can give them any label, so each peer is also restricted to a namespace. */}}
+{{- $place := dict "matchExpressions" (list (dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" ($namespaces | default (list .Release.Namespace)))) }}
+{{- toJson (dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator"))) }}
+{{- end }}
+
 {{- /* A PodMonitor, if they are enabled. Takes a dict with root, part (operator, cluster or csi), name, selector (labels
        as YAML) and ports (their names, separated by spaces). */}}
 {{- define "curve.podMonitor" }}

@@ -22,6 +22,30 @@ class HostPathSource(Record, frozen=True):
     path: str = ""
 
 
+class LocalReference(Record, frozen=True):
+    """A reference to an object in the same namespace."""
+
+    name: str = ""
+
+
+class SecretSource(Record, frozen=True):
+    """The Secret behind a pod's volume."""
+
+    secret_name: str = ""
+
+
+class Projection(Record, frozen=True):
+    """One source of a projected volume. `secret` is None if it has another type."""
+
+    secret: LocalReference | None = None
+
+
+class ProjectedSource(Record, frozen=True):
+    """The sources of a projected volume."""
+
+    sources: tuple[Projection, ...] | None = None
+
+
 class PodVolume(Record, frozen=True):
     """A volume of a pod. It has exactly one source, which may be of a type that is not listed here, such as `nfs`."""
 
@@ -30,8 +54,8 @@ class PodVolume(Record, frozen=True):
     ephemeral: Present | None = None
     host_path: HostPathSource | None = None
     config_map: Present | None = None
-    secret: Present | None = None
-    projected: Present | None = None
+    secret: SecretSource | None = None
+    projected: ProjectedSource | None = None
     downward_api: Present | None = field(default=None, name="downwardAPI")
     empty_dir: Present | None = None
     image: Present | None = None
@@ -41,6 +65,14 @@ class PodVolume(Record, frozen=True):
     @property
     def has_claim(self) -> bool:
         return self.persistent_volume_claim is not None or self.ephemeral is not None
+
+    @property
+    def secret_names(self) -> list[str]:
+        """The names of the Secrets whose contents the volume has."""
+        if self.secret is not None:
+            return [self.secret.secret_name]
+        sources = self.projected.sources if self.projected is not None else None
+        return [each.secret.name for each in sources or () if each.secret is not None]
 
     @property
     def is_node_local(self) -> bool:
@@ -82,12 +114,6 @@ class Toleration(Record, frozen=True):
     value: str = ""
     effect: str = ""
     toleration_seconds: int | None = None
-
-
-class LocalReference(Record, frozen=True):
-    """A reference to an object in the same namespace."""
-
-    name: str = ""
 
 
 class PodSpec(Record, frozen=True):

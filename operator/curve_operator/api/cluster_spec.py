@@ -546,6 +546,20 @@ class Dashboard(ApiModel):
     placement: Placement | None = None
 
 
+class Credentials(ApiModel):
+    """Ends a leak. After any change, the operator replaces both CAs, all certificates and the token keys."""
+
+    generation: int = Field(
+        default=0, ge=0, le=2**31 - 1, description="Increase this number to replace the credentials after a leak"
+    )
+    compromised_nodes: list[NODE_NAME] | None = Field(
+        default=None,
+        max_length=1000,
+        description="Nodes that an intruder has controlled. They get no certificate, and no new key is written while "
+        "one of them could read it",
+    )
+
+
 class Tls(ApiModel):
     """Encryption and authentication of the cluster's traffic."""
 
@@ -601,6 +615,11 @@ class ClusterSpec(ApiModel):
     etcd: Etcd = Etcd()
     mds: Mds = Mds()
     tls: Tls = Tls()
+    credentials: Credentials | None = Field(
+        default=None,
+        description="Any change replaces both CAs, all certificates and the token keys within minutes. The condition "
+        "CredentialsReplaced shows the progress",
+    )
     placement: Placement | None = Field(
         default=None, description="Default placement for daemons that do not set their own"
     )

@@ -25,6 +25,7 @@ from curve_operator.model.etcd_status import NOSPACE
 from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, EtcdSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
+from curve_operator.pki.authority import has_corrected_dates
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_operator.planning.zone_spread import MOVING
@@ -246,12 +247,12 @@ def _trust(context: PlanContext) -> str:
 
 
 def trust_hash(bundle: bytes) -> str:
-    """Return a hash of the CAs in etcd's trust bundle, or "" if there is only one.
+    """Return a hash of the CAs in etcd's trust bundle, or "" if there is only one and its dates are the original ones.
 
     etcd reads the bundle only at startup. The hash goes into the pod template, so that a change restarts the members.
     """
     authorities = sorted(bundle.decode(errors="replace").split("-----BEGIN")[1:])
-    return names.short_hash("".join(authorities), 16) if len(authorities) > 1 else ""
+    return names.short_hash("".join(authorities), 16) if len(authorities) > 1 or has_corrected_dates(bundle) else ""
 
 
 def count(context: PlanContext) -> DaemonCount:

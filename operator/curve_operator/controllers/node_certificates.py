@@ -20,10 +20,12 @@ from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.access import CertificateSigningRequest
 from curve_kube.objects.core import Secret
+from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_operator import names
+from curve_operator.api.cluster_spec import Credentials
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.pki import authority as tls
 from curve_storage.aio.backoff import Backoff
@@ -126,8 +128,11 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
         return await add_condition("Denied", refusal.what)
     pod = await kube.get(Pod, pod_name, signer.namespace)
     authority = await _authority(kube, signer)
+    compromised = await _compromised_nodes(kube, signer)
     try:
         node = node_of(pod, uid)
+        if node in compromised:
+            raise PermissionDenied(f"node {node} is listed in spec.credentials.compromisedNodes of the cluster")
         certificate = certify(request, node, authority, now)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
@@ -135,6 +140,13 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
     signed = {"status": {"certificate": base64.b64encode(certificate).decode()}}
     await kube.patch(CertificateSigningRequest, request.name, "", signed, subresource="status")
     log.info("issued a node certificate", node=node, cluster=f"{signer.namespace}/{signer.cluster}")
+
+
+async def _compromised_nodes(kube: KubeClient, signer: SignerCluster) -> Sequence[str]:
+    """Return the nodes that get no certificate. Only that field is read, so an error elsewhere does not hide them."""
+    cluster = await kube.get(CurveCluster, signer.cluster, signer.namespace)
+    stored = cluster.spec.get("credentials") if cluster is not None else None
+    return Credentials.model_validate(stored or {}).compromised_nodes or ()
 
 
 async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:

@@ -108,6 +108,8 @@ def _loss_reason(context: EtcdContext, member: Member) -> str:
     """Return why the member must be replaced, or "" if it need not be."""
     if (_id(context, member), CORRUPT) in context.observed.etcd.alarms:
         return "has a corrupt database"
+    if member.node in context.settings.credentials.compromised_nodes:
+        return "is on a compromised node"
     if member.down_since and context.has_lost_data(member):
         return "has lost its data"
     if member.down_since and context.now >= _deadline(context, member):

@@ -10,6 +10,7 @@ from typing import Literal
 
 from curve_kube.objects.meta import KubeObject, Manifest
 from curve_operator.model.placement import SpreadProgress
+from curve_operator.model.replacement import Replacement
 from curve_operator.pki.authority import Authority
 
 
@@ -108,6 +109,15 @@ class StoreKeyring:
 
 
 @dataclass(frozen=True)
+class AdvanceReplacement:
+    """Bring the Secret of a CA or of the token keyring to a phase of its replacement, and record that in the Secret."""
+
+    secret: str
+    state: Replacement
+    reason: str
+
+
+@dataclass(frozen=True)
 class CreatePool:
     """Create a pool in the MDS: for metaservers if `meta` is set, otherwise for chunkservers."""
 
@@ -179,6 +189,7 @@ Action = (
     | StoreAuthority
     | IssueCertificate
     | StoreKeyring
+    | AdvanceReplacement
     | CreatePool
     | DeletePool
     | ConfirmDeletion

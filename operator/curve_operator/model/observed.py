@@ -27,6 +27,7 @@ from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import ExistingDaemon, Node
+from curve_operator.model.replacement import NO_CREDENTIALS_VIEW, CredentialsView
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
@@ -228,6 +229,7 @@ class ObservedCluster(ObservedResource):
     self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()
     etcd: EtcdView = NO_ETCD
+    credentials: CredentialsView = NO_CREDENTIALS_VIEW
 
     @cached_property
     def status(self) -> ClusterStatus:
@@ -426,6 +428,12 @@ def parse_time(text: str) -> datetime:
 
 def component_of(item: KubeObject) -> str:
     return item.metadata.labels.get(names.LABEL_COMPONENT, "")
+
+
+def named_port(pod: Pod, name: str) -> int:
+    """Return the number of a pod's port, or 0 if it has none of that name."""
+    ports = (port for container in pod.spec.containers for port in container.ports)
+    return next((port.container_port for port in ports if port.name == name), 0)
 
 
 def is_local(item: Pod | StatefulSet) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
+from curve_operator.model.replacement import DEFAULT_CREDENTIALS, CredentialSettings
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 
@@ -200,6 +201,7 @@ class ClusterSettings:
     snapshotclone: SnapshotCloneSettings
     metaserver: MetaserverSettings | None = None
     dashboard: DashboardSettings | None = None
+    credentials: CredentialSettings = DEFAULT_CREDENTIALS
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
 

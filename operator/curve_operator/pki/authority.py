@@ -24,6 +24,11 @@ LEAF_LIFETIME = timedelta(days=365)
 LEAF_RENEW_BEFORE = timedelta(days=120)
 CLOCK_SKEW = timedelta(days=1)
 """How far certificates are backdated, so that machines with a slow clock accept them."""
+_SKIPPED_OVERLAP = CA_OVERLAP + CLOCK_SKEW
+"""How much further a CA is backdated if the pods confirm that they trust it.
+
+The operator and the nodes move to a CA that signs only when it is older than CA_OVERLAP. This makes them move at once.
+"""
 
 
 @dataclass(frozen=True)
@@ -71,8 +76,31 @@ def is_parsable(cert: bytes) -> bool:
     return True
 
 
-def rotate(authority: Authority, cluster: str, now: datetime) -> tuple[Authority, str]:
-    """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due."""
+def add_successor(authority: Authority, cluster: str, now: datetime) -> Authority:
+    """Begin a replacement after a leak: trust a new CA. An upcoming one has leaked too, and will never sign."""
+    abandoned = (authority.upcoming.cert,) if authority.upcoming else ()
+    return Authority(authority.current, _self_signed(cluster, now - _SKIPPED_OVERLAP), (*authority.retired, *abandoned))
+
+
+def activate_upcoming(authority: Authority) -> Authority:
+    """Let the upcoming CA sign, while the current one stays trusted."""
+    if authority.upcoming is None:
+        return authority
+    return Authority(authority.upcoming, None, (authority.current.cert, *authority.retired))
+
+
+def rotate(authority: Authority, cluster: str, now: datetime, *, hold: bool = False) -> tuple[Authority, str]:
+    """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due.
+
+    With `hold`, the caller waits for the pods instead of the clock, and the only step is the repair of wrong dates.
+    """
+    if any(is_premature(pair.cert, now) for pair in (authority.current, authority.upcoming) if pair):
+        start = now - _SKIPPED_OVERLAP if hold else now
+        upcoming = authority.upcoming and _correct_dates(authority.upcoming, now, start)
+        step = Authority(_correct_dates(authority.current, now, start), upcoming, authority.retired)
+        return step, "correcting the dates of a CA that is not valid yet, because a clock is or was wrong"
+    if hold:
+        return authority, ""
     retired = tuple(pem for pem in authority.retired if x509.load_pem_x509_certificate(pem).not_valid_after_utc > now)
     current = authority.current.certificate
     if authority.upcoming is not None:
@@ -88,12 +116,29 @@ def rotate(authority: Authority, cluster: str, now: datetime) -> tuple[Authority
     return authority, ""
 
 
+def is_premature(cert: bytes, now: datetime) -> bool:
+    """Return whether the certificate is not valid yet. Return False if it cannot be parsed."""
+    return is_parsable(cert) and now < x509.load_pem_x509_certificate(cert).not_valid_before_utc
+
+
+def has_corrected_dates(cert: bytes) -> bool:
+    """Return whether a CA was signed again with an earlier start, which makes it valid for longer than usual."""
+    return is_parsable(cert) and expires_at(cert) - issued_at(cert) > CA_LIFETIME
+
+
 def expires_soon(cert: bytes, now: datetime) -> bool:
     """Return whether the certificate expires within LEAF_RENEW_BEFORE. Return False if it cannot be parsed."""
     try:
         return x509.load_pem_x509_certificate(cert).not_valid_after_utc - now < LEAF_RENEW_BEFORE
     except ValueError:
         return False
+
+
+def date_problem(cert: bytes, now: datetime) -> str:
+    """Return why the dates of a certificate call for a new one, or ""."""
+    if is_premature(cert, now):
+        return "the certificate is not valid yet"
+    return "the certificate expires soon" if expires_soon(cert, now) else ""
 
 
 def is_signed_by(cert: bytes, authority: Authority) -> bool:
@@ -110,14 +155,18 @@ def issued_at(cert: bytes) -> datetime:
     return x509.load_pem_x509_certificate(cert).not_valid_before_utc + CLOCK_SKEW
 
 
-def issue(authority: Authority, name: str, sans: list[str], now: datetime) -> KeyPair:
+def issue(authority: Authority, name: str, sans: list[str], now: datetime, *, replaces: bytes = b"") -> KeyPair:
     """Generate a key and issue a certificate for it.
 
     `sans` are the DNS names and IP addresses of a server, and optionally the URI of a role (see `rpc.caller_identity`).
     Every certificate is valid for client authentication. It is also valid for a server if it has a name or address.
+
+    If the certificate `replaces` is not valid yet, either the clock was ahead when it was issued, or it is behind now.
+    The new certificate then lasts as long as the old one would have, so that it is valid whichever time is right.
     """
+    lifetime = max(LEAF_LIFETIME, expires_at(replaces) - now) if is_premature(replaces, now) else LEAF_LIFETIME
     key = ec.generate_private_key(ec.SECP256R1())
-    return _pair(x509.load_pem_x509_certificate(certify(authority, name, sans, key.public_key(), now)), key)
+    return _pair(x509.load_pem_x509_certificate(certify(authority, name, sans, key.public_key(), now, lifetime)), key)
 
 
 def certify(
@@ -175,6 +224,8 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):
         return "the certificate was not signed by the current CA"
+    if now < certificate.not_valid_before_utc:
+        return f"the certificate is valid only from {certificate.not_valid_before_utc:%Y-%m-%d}"
     if certificate.not_valid_after_utc - now < LEAF_RENEW_BEFORE:
         return f"the certificate expires on {certificate.not_valid_after_utc:%Y-%m-%d}"
     extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -199,14 +250,30 @@ def _self_signed(cluster: str, now: datetime) -> KeyPair:
             x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} CA {now:%Y%m%d}"[:64]),
         ]
     )
+    return _sign_authority(name, key, now - CLOCK_SKEW, now + CA_LIFETIME)
+
+
+def _correct_dates(pair: KeyPair, now: datetime, issued: datetime) -> KeyPair:
+    """Sign a CA that is not valid yet again, as if at the time `issued`.
+
+    It keeps its name, its key and its end. Its certificates therefore stay valid, even if it is `now` that is wrong.
+    """
+    if not is_premature(pair.cert, now):
+        return pair
+    key = serialization.load_pem_private_key(pair.key, password=None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    return _sign_authority(pair.certificate.subject, key, issued - CLOCK_SKEW, expires_at(pair.cert))
+
+
+def _sign_authority(name: x509.Name, key: ec.EllipticCurvePrivateKey, start: datetime, end: datetime) -> KeyPair:
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(now + CA_LIFETIME)
+        .not_valid_before(start)
+        .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(sign_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TypeVar
 
@@ -18,6 +18,8 @@ ACTIVATE_AFTER = timedelta(hours=1)
 """The time from creating a key until it signs. Every daemon has reloaded the keyring by then."""
 REMOVE_AFTER = timedelta(days=2)
 """The time from replacing a key until its tokens are rejected. It far exceeds the lifetime of a token."""
+CLOCK_SKEW = timedelta(days=1)
+"""How far a recorded time may be in the future before it counts as written with a wrong clock."""
 KEY_BYTES = 32
 
 V = TypeVar("V")
@@ -72,8 +74,34 @@ def generate(now: datetime, random: Callable[[int], bytes]) -> Keyring:
     return Keyring("k1", {"k1": _key(random)}, {"k1": now}, {})
 
 
+def add_key(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> Keyring:
+    """Add a key that is accepted, but does not sign yet."""
+    kid = f"k{max(_number(name) for name in ring.keys) + 1}"
+    return Keyring(ring.active, {**ring.keys, kid: _key(random)}, {**ring.created, kid: now}, ring.replaced)
+
+
+def activate_newest(ring: Keyring, now: datetime) -> Keyring:
+    """Let the newest key sign. All others count as replaced, and are still accepted."""
+    newest = max(ring.keys, key=_number)
+    replaced = {kid: ring.replaced.get(kid, now) for kid in ring.keys if kid != newest}
+    return Keyring(newest, ring.keys, ring.created, replaced)
+
+
+def keep_only_active(ring: Keyring) -> Keyring:
+    kid = ring.active
+    return Keyring(kid, {kid: ring.keys[kid]}, {kid: ring.created[kid]}, {})
+
+
 def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tuple[Keyring, str]:
     """Return the keyring after the next rotation step, and the reason for the step, which is "" if none is due."""
+    if any(when > now + CLOCK_SKEW for when in (*ring.created.values(), *ring.replaced.values())):
+        # Otherwise the rotation would stop until that time.
+        corrected = replace(
+            ring,
+            created={kid: min(when, now) for kid, when in ring.created.items()},
+            replaced={kid: min(when, now) for kid, when in ring.replaced.items()},
+        )
+        return corrected, "correcting times that are in the future, because a clock is or was wrong"
     expired = [kid for kid, when in ring.replaced.items() if kid != ring.active and now - when >= REMOVE_AFTER]
     if expired:
         drop = set(expired)
@@ -93,11 +121,7 @@ def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tupl
             newest, ring.keys, ring.created, replaced
         ), f"activating key {newest}: it has been distributed to all daemons"
     if now - ring.created[ring.active] >= ROTATE_AFTER:
-        kid = f"k{max(_number(name) for name in ring.keys) + 1}"
-        return (
-            Keyring(ring.active, {**ring.keys, kid: _key(random)}, {**ring.created, kid: now}, ring.replaced),
-            f"distributing a new key: key {ring.active} is {ROTATE_AFTER.days} days old",
-        )
+        return add_key(ring, now, random), f"distributing a new key: key {ring.active} is {ROTATE_AFTER.days} days old"
     return ring, ""
 
 

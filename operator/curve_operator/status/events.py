@@ -43,6 +43,7 @@ _PROBLEMS = {
 _CHANGES = {
     ("Accepted", "True"): "SpecAccepted",
     ("BackedUp", "True"): "BackupSucceeded",
+    ("CredentialsReplaced", "True"): "CredentialsReplaced",
     ("Reconciled", "True"): "ReconcileSucceeded",
     ("SpaceAvailable", "True"): "SpaceAvailable",
     ("ZonesSpread", "False"): "ZonesNotSpread",

@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 
 from curve_storage.startup.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
 from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS, SEGMENT_SIZE, GiB, MiB
+from curve_storage.wire.token import MAX_LIFETIME_SECONDS
 
 
 class HeartbeatConfig(ConfigModel):
@@ -95,7 +96,7 @@ class MdsConfig(ConfigModel):
         "since then is lost; use `curve metadata restore --in-place` instead to keep it",
     )
     session_ttl: float = Field(default=30.0, gt=0)
-    token_ttl: float = Field(default=3600.0, gt=0)
+    token_ttl: float = Field(default=3600.0, gt=0, le=MAX_LIFETIME_SECONDS)
     trash_retention: float = Field(default=86400.0, ge=0)
     over_provisioning: float = Field(default=1.0, ge=1.0)
     min_volume_size: Size = Field(default=GiB, gt=0)

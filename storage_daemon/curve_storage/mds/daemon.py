@@ -45,6 +45,7 @@ from curve_storage.rpc.server import create_server, listen
 from curve_storage.system.collector_pauses import unfreeze_tables
 from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
 from curve_storage.wire.token import Keyring
@@ -155,8 +156,14 @@ class MdsDaemon:
             await self._master_keys.reload(config.encryption_keys)
             if config.tls is None:
                 log.warning("without TLS, anybody who can reach the MDS can get the data keys; configure `tls`")
+        credentials = CredentialFiles(lambda: [config.tls, config.etcd.tls], keyring=config.keyring)
         endpoint = HttpEndpoint(
-            *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
+            *split_address(config.http),
+            metrics.registry(),
+            lambda: None,
+            self.ready,
+            self._metrics,
+            credentials=credentials,
         )
         authorization = [AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
         server = create_server(

@@ -45,6 +45,7 @@ from curve_storage.replica_server.store import ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.system.network import WILDCARD_HOSTS, join_address
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import ChannelPool, split_address
 from curve_storage.wire.messages import MessageType
@@ -116,7 +117,10 @@ class ReplicaDaemon:
         self.closing.callback(os.close, lock)
         self.identity = identity_file.load(config.data)
         http_host, http_port = split_address(config.http)
-        http = HttpEndpoint(http_host, http_port, metrics.registry(), self._health, self._readiness)
+        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring)
+        http = HttpEndpoint(
+            http_host, http_port, metrics.registry(), self._health, self._readiness, credentials=credentials
+        )
         await http.start()
         self.closing.push_async_callback(http.stop)
         self.io = ThreadPoolExecutor(_IO_THREADS, thread_name_prefix="io")

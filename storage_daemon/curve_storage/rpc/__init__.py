@@ -1,6 +1,8 @@
 """gRPC support for the control plane. The data plane has its own protocol (see `curve_storage.wire`).
 
 - `channel` and `server`: channels and servers with common options, mutual TLS and certificate rotation.
+- `server_tls`: follows a port's certificates, and closes its connections when a CA is removed.
+- `anonymous` and `sockets`: limit, find and close the connections of a port.
 - `errors`: conversion between CurveErrors and gRPC statuses, so that a client sees the server's exact error.
 - `overload`: detects that calls queue up at a server.
 - `caller_identity`: the role of a caller, taken from its certificate.

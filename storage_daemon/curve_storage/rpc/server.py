@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import grpc
 from grpc import aio
@@ -21,13 +21,13 @@ from grpc import aio
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.anonymous import AnonymousConnections
-from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
+from curve_storage.rpc.channel import SERVER_OPTIONS
 from curve_storage.rpc.errors import abort, grpc_code, set_status
 from curve_storage.rpc.overload import OverloadDetector
+from curve_storage.rpc.server_tls import ServerTls
 from curve_storage.startup.config import TlsFiles
 from curve_storage.system.listener import HANDSHAKE_TIMEOUT
 from curve_storage.telemetry import logs, metrics
-from curve_storage.wire.tls import tls_stamp
 
 REQUEST_ID_KEY = "curve-request-id"
 TIMEOUT_KEY = "curve-timeout-ms"
@@ -157,8 +157,8 @@ def create_server(
 def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int:
     """Add a host:port or unix:/path address to a server that has not started, and return the port (0 for Unix).
 
-    With `tls`, the port uses mutual TLS, picks up rotated files, and limits its anonymous connections. A server can
-    have one such port. Raises Unavailable if the address cannot be used.
+    With `tls`, the port uses mutual TLS, follows its files (see `ServerTls`), and limits its anonymous connections.
+    A server can have one such port. Raises Unavailable if the address cannot be used.
     """
     if address.startswith("unix:"):
         _prepare_socket(Path(address[len("unix:") :]))
@@ -167,8 +167,9 @@ def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int
             port = server.add_insecure_port(address)
         else:
             anonymous = _anonymous[server]
-            credentials = _server_credentials(tls, partial(anonymous.on_connection, asyncio.get_running_loop()))
-            port = anonymous.port = server.add_secure_port(address, credentials)
+            server_tls = ServerTls(tls, partial(anonymous.on_connection, asyncio.get_running_loop()))
+            port = anonymous.port = server.add_secure_port(address, server_tls.credentials())
+            server_tls.watch(ref(server), port)
     except (RuntimeError, ValueError) as error:
         raise Unavailable(
             "cannot listen for gRPC requests on this address", where=address, todo="Choose another `listen` address"
@@ -197,32 +198,6 @@ def _prepare_socket(path: Path) -> None:
             todo="Remove the file",
         )
     path.unlink()
-
-
-def _server_credentials(tls: TlsFiles, on_connection: Callable[[], None]) -> grpc.ServerCredentials:
-    stamp = tls_stamp(tls)
-
-    def configuration() -> grpc.ServerCertificateConfiguration:
-        return grpc.ssl_server_certificate_configuration(
-            [(read_pem(tls.key), read_pem(tls.cert))], root_certificates=read_pem(tls.ca)
-        )
-
-    # gRPC calls this for each new connection. It returns a new configuration, or None to keep the current one.
-    def changed() -> Any:
-        nonlocal stamp
-        on_connection()
-        now = tls_stamp(tls)
-        if now == stamp:
-            return None
-        try:
-            fresh = configuration()
-        except ConfigError:
-            # The files are being replaced, so keep the old configuration for this handshake.
-            return None
-        stamp = now
-        return fresh
-
-    return grpc.dynamic_ssl_server_credentials(configuration(), changed, require_client_authentication=True)
 
 
 _running = TaskSet(ignore_exception)

@@ -39,6 +39,7 @@ from curve_storage.snapshotclone.store.repository import PREFIX, Repository, wit
 from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.telemetry.scraped import ScrapeCollector
 from curve_storage.wire.channel import split_address
@@ -113,7 +114,10 @@ class SnapshotCloneDaemon:
             listen(server, config.listen, config.tls)
             await server.start()
             stack.push_async_callback(server.stop, 0.2)
-            endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
+            credentials = CredentialFiles(lambda: [config.tls, config.etcd.tls])
+            endpoint = HttpEndpoint(
+                *split_address(config.http), metrics.registry(), lambda: None, self.ready, credentials=credentials
+            )
             await endpoint.start()
             stack.push_async_callback(endpoint.stop)
             if config.rest is not None:

@@ -7,5 +7,6 @@
 - `loop_lag`: the lag of the event loop.
 - `loops`: the background loops that hang or fail.
 - `claims`: the labels that name the PVC of a series.
-- `http`: the endpoint that serves /metrics, /healthz and /readyz.
+- `credentials`: the report on the certificates and token keys that are in effect.
+- `http`: the endpoint that serves /metrics, /healthz, /readyz and /credentials.
 """

@@ -1,4 +1,4 @@
-"""Serve a daemon's /metrics, /healthz and /readyz over HTTP, on the event loop and without threads.
+"""Serve a daemon's /metrics, /healthz, /readyz and /credentials over HTTP, on the event loop and without threads.
 
 Only GET and HEAD are supported, with one request per connection. The endpoint is unauthenticated and shares the event
 loop with I/O, so it limits the size, duration and rate of requests. No limit applies to a probe because of what other
@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import NamedTuple
 
+import msgspec
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
 
@@ -21,6 +22,8 @@ from curve_storage.errors import Unavailable
 from curve_storage.system.listener import Listener, open_streams
 from curve_storage.system.network import join_address
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.credentials import PATH as CREDENTIALS_PATH
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.loop_lag import LoopLagMonitor
 from curve_storage.telemetry.loops import check_liveness
 from curve_storage.telemetry.scraped import ScrapeCollector
@@ -60,6 +63,7 @@ class HttpEndpoint:
     of the event loop is measured for as long as the endpoint runs.
 
     `large` is a collector outside the registry that has too many series to render without serving other work.
+    `credentials` are the files that /credentials reports.
     """
 
     def __init__(
@@ -70,6 +74,8 @@ class HttpEndpoint:
         health: Probe,
         ready: Probe,
         large: ScrapeCollector | None = None,
+        *,
+        credentials: CredentialFiles | None = None,
     ) -> None:
         self._host = host
         self._port = port
@@ -90,6 +96,8 @@ class HttpEndpoint:
             "/healthz": lambda: _liveness(health),
             "/readyz": lambda: _probe(ready),
         }
+        if credentials is not None:
+            self._pages[CREDENTIALS_PATH] = lambda: _credentials(credentials)
 
     async def start(self) -> int:
         """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
@@ -152,7 +160,7 @@ class HttpEndpoint:
         if page is None:
             text = "not found; available paths: " + ", ".join(self._pages) + "\n"
             return _Response(404, text.encode()), method == b"HEAD"
-        if target == "/metrics" and (wait := self._reserve_slot(address)) > 0:
+        if target in ("/metrics", CREDENTIALS_PATH) and (wait := self._reserve_slot(address)) > 0:
             await asyncio.sleep(wait)
         try:
             response = await page()
@@ -168,6 +176,10 @@ class HttpEndpoint:
                 self._page = generate_latest(self._registry) + large
                 self._page_rendered_at = time.monotonic()
         return _Response(200, self._page, _METRICS_TYPE)
+
+
+async def _credentials(files: CredentialFiles) -> _Response:
+    return _Response(200, msgspec.json.encode(files.report()), "application/json")
 
 
 async def _liveness(health: Probe) -> _Response:

@@ -11,11 +11,13 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from curve_storage.client.config import load_client_config
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import InUse
 from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.volumehost.active_lock import ActiveHostLock
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -75,7 +77,10 @@ class VolumeHostDaemon:
                 todo="Stop it first",
             )
         address, _, port = self._config.http.rpartition(":")
-        http = HttpEndpoint(address, int(port), metrics.registry(), lambda: None, self._readiness_problem)
+        credentials = CredentialFiles(lambda: [load_client_config(self._config.client).tls])
+        http = HttpEndpoint(
+            address, int(port), metrics.registry(), lambda: None, self._readiness_problem, credentials=credentials
+        )
         await http.start()
         while not self._should_exit():
             if is_active:

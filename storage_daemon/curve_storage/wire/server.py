@@ -42,7 +42,7 @@ from curve_storage.wire.handshake import Hello
 from curve_storage.wire.messages import ONE_WAY, MessageType
 from curve_storage.wire.status import encode_error, status_of
 from curve_storage.wire.tls import TlsContexts
-from curve_storage.wire.token import CLUSTER_SCOPE, TokenClaims, TokenVerifier
+from curve_storage.wire.token import CLUSTER_SCOPE, MAX_REMAINING_SECONDS, TokenClaims, TokenVerifier
 
 ANY: Final = "any"
 _HELLO: Final = int(MessageType.HELLO)
@@ -427,10 +427,20 @@ class ServerConnection(FrameConnection):
         self.expires = self.identity.expires
         return True
 
+    def close_if_token_invalid(self, verifier: TokenVerifier) -> None:
+        """Verify an accepted token again, and close the connection if it would now be refused."""
+        try:
+            verifier.verify(self._token)
+        except CurveError as error:
+            self.server.log_peer_error("closing a connection whose token is no longer valid", self, error)
+            self._revoke_access(error)
+            self.close()
+
     def _revoke_access(self, error: CurveError) -> None:
+        # `identity` stays, because a request that has been admitted may still be arriving. Without an identity, its
+        # handler would assume that this server requires no tokens.
         self.refused_at = self.refused_at or self.server.clock.monotonic()
         self._authorized = False
-        self.identity = None
         self.expires = 0.0
         self._refusal = error
 
@@ -488,6 +498,7 @@ class Server:
         self._logged = 0.0
         self._unlogged = 0
         self._tls = tls
+        self._checked_keyring_version = 0
         self._max_connections = max_connections
         self._hello_timeout = hello_timeout
         self._refused_timeout = refused_timeout
@@ -598,8 +609,20 @@ class Server:
     def disconnected(self, connection: ServerConnection) -> None:
         self._connections.pop(connection, None)
 
+    def _close_invalid_tokens(self, verifier: TokenVerifier) -> None:
+        """Close connections whose token has lost its key, or would last too long because the clock was set back."""
+        verifier.keyring.refresh(force=True)
+        has_keyring_changed = verifier.keyring.version != self._checked_keyring_version
+        self._checked_keyring_version = verifier.keyring.version
+        latest_expiry = self.clock.wall() + MAX_REMAINING_SECONDS
+        for connection in list(self._connections):
+            if connection._authorized and (has_keyring_changed or connection.expires > latest_expiry):
+                connection.close_if_token_invalid(verifier)
+
     def _sweep(self) -> None:
         """Close connections that send no HELLO, keep a rejected token, stall within a frame, or hang while closing."""
+        if self.verifier is not None:
+            self._close_invalid_tokens(self.verifier)
         now = self.clock.monotonic()
         for connection in list(self._connections):
             transport = connection.transport

@@ -19,6 +19,8 @@ from curve_storage.wire.token import Keyring, TokenClaims
 
 LIFETIME: Final = 30.0
 """Seconds for which a ticket is valid. This limits how long a mount can read after it was released."""
+MAX_REMAINING_SECONDS: Final = 10 * LIFETIME
+"""A ticket that expires later than this is refused. The margin allows for a chunkserver that has missed heartbeats."""
 READ: Final = Struct("<IIII")
 """The start of a TICKET_READ's meta, which the ticket follows: the offset, the length and two margins, in bytes.
 

@@ -2,18 +2,29 @@
 
 Both sides present a certificate issued by the cluster's own certificate authority. Pods change their addresses, so
 every server certificate carries the fixed DNS name SERVER_NAME, and clients verify that name.
+
+A certificate is verified only during the handshake. When a CA leaves the trust bundle, both sides therefore close every
+connection that they established while it was trusted. Peers that are still trusted reconnect. Adding a CA or renewing a
+certificate closes nothing.
 """
 
 from __future__ import annotations
 
+import asyncio
+import re
 import ssl
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 from curve_storage.errors import ConfigError
 from curve_storage.startup.config import TlsFiles
 
 SERVER_NAME = "curve-server"
+TRUST_CHECK_SECONDS = 2.0
+"""The interval at which a process with open connections checks whether a CA was removed."""
+_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----")
 
 Side = Literal["server", "client"]
 
@@ -31,28 +42,76 @@ def tls_stamp(tls: TlsFiles) -> tuple[tuple[int, int], ...]:
     return tuple(stamps)
 
 
+@dataclass(frozen=True)
+class LoadedTls:
+    """A usable state of the TLS files. `authorities` are the trusted certificates. All bytes are in PEM format."""
+
+    context: ssl.SSLContext
+    authorities: frozenset[bytes]
+    cert: bytes
+    key: bytes
+
+    @property
+    def bundle(self) -> bytes:
+        return _join(self.authorities)
+
+
+class Connection(Protocol):
+    """An established TLS connection."""
+
+    def abort(self) -> None: ...
+
+
 class TlsContexts:
-    """Provides SSL contexts that are reloaded when the files change, so each handshake uses the current ones."""
+    """Provides SSL contexts that are reloaded when the files change, so each handshake uses the current ones.
+
+    Each context has its own keys for session tickets, so no session can be resumed after the files have changed.
+    """
 
     def __init__(self, files: TlsFiles, side: Side) -> None:
         self._files = files
         self._side: Side = side
-        self._stamps: tuple[tuple[int, int], ...] = ()
-        self._context = self._build()
+        self._stamps = tls_stamp(files)
+        self._loaded = _load(files, side)
+        self._connections: dict[Connection, frozenset[bytes]] = {}
+        """The CAs that were trusted during the handshake of each open connection."""
+        self._trust_check: asyncio.TimerHandle | None = None
 
-    def current(self) -> ssl.SSLContext:
-        """Return the context for the next connection. While the files are inconsistent, the previous one is kept."""
+    def loaded(self) -> LoadedTls:
+        """Return the state for the next connection. While the files are inconsistent, the previous one is kept."""
         stamps = tls_stamp(self._files)
         if stamps != self._stamps:
-            try:
-                self._context = self._build()
-            except ConfigError:
-                pass
-        return self._context
+            with suppress(ConfigError):
+                self._loaded = _load(self._files, self._side)
+                self._stamps = stamps
+        return self._loaded
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for the next connection."""
+        return self.loaded().context
+
+    def watch(self, connection: Connection, authorities: frozenset[bytes]) -> None:
+        """Abort a connection when one of `authorities` is no longer trusted, unless `forget` is called first."""
+        self._connections[connection] = authorities
+        if self._trust_check is None:
+            self._trust_check = asyncio.get_running_loop().call_later(TRUST_CHECK_SECONDS, self._check_trust)
+
+    def forget(self, connection: Connection) -> None:
+        self._connections.pop(connection, None)
+        if not self._connections and self._trust_check is not None:
+            self._trust_check.cancel()
+            self._trust_check = None
+
+    def _check_trust(self) -> None:
+        self._trust_check = asyncio.get_running_loop().call_later(TRUST_CHECK_SECONDS, self._check_trust)
+        trusted = self.loaded().authorities
+        for connection, authorities in list(self._connections.items()):
+            if not authorities <= trusted:
+                connection.abort()
 
     def listening(self) -> ssl.SSLContext:
         """Return a context for a listening socket, which switches to `current` during each handshake."""
-        context = self._build()
+        context = build_context(self._files, self._side)
 
         def switch(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
             connection.context = self.current()
@@ -60,29 +119,35 @@ class TlsContexts:
         context.sni_callback = switch
         return context
 
-    def _build(self) -> ssl.SSLContext:
-        stamps = tls_stamp(self._files)
-        context = build_context(self._files, self._side)
-        self._stamps = stamps
-        return context
-
 
 def build_context(files: TlsFiles, side: Side) -> ssl.SSLContext:
     """Create a context that requires a peer certificate. Raises ConfigError naming an unusable file."""
+    return _load(files, side).context
+
+
+def _load(files: TlsFiles, side: Side) -> LoadedTls:
     protocol = ssl.PROTOCOL_TLS_SERVER if side == "server" else ssl.PROTOCOL_TLS_CLIENT
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
     context.check_hostname = side == "client"
     try:
-        context.load_verify_locations(cafile=str(files.ca))
-    except (OSError, ssl.SSLError) as error:
+        # The file is read only once, so that the context trusts exactly `authorities` even if it changes meanwhile.
+        authorities = frozenset(_CERTIFICATE.findall(files.ca.read_bytes()))
+        context.load_verify_locations(cadata=_join(authorities).decode())
+    except (OSError, ValueError) as error:
         raise _unusable(files.ca, error) from error
     try:
+        cert = files.cert.read_bytes()
+        key = files.key.read_bytes()
         context.load_cert_chain(str(files.cert), str(files.key))
-    except (OSError, ssl.SSLError) as error:
-        raise _unusable(files.cert, error) from error
-    return context
+    except OSError as error:
+        raise _unusable(Path(error.filename or files.cert), error) from error
+    return LoadedTls(context, authorities, cert, key)
+
+
+def _join(certificates: frozenset[bytes]) -> bytes:
+    return b"".join(each + b"\n" for each in sorted(certificates))
 
 
 def _unusable(path: Path, error: Exception) -> ConfigError:

@@ -36,8 +36,12 @@ class _TlsTransport(asyncio.BufferedProtocol):
     references instead, as the event loop does without TLS, and passes the data on in slices while the socket takes it.
     """
 
-    def __init__(self, protocol: asyncio.BufferedProtocol) -> None:
+    def __init__(
+        self, protocol: asyncio.BufferedProtocol, contexts: TlsContexts, authorities: frozenset[bytes]
+    ) -> None:
         self._protocol = protocol
+        self._contexts = contexts
+        self._authorities = authorities
         self._inner: Any = None
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
@@ -53,9 +57,11 @@ class _TlsTransport(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._inner = transport
         self._inner.set_write_buffer_limits(high=0)
+        self._contexts.watch(self, self._authorities)
         self._protocol.connection_made(cast(asyncio.Transport, self))
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._contexts.forget(self)
         self._queue.clear()
         self._queued_bytes = 0
         self._protocol.connection_lost(exc)
@@ -158,10 +164,11 @@ async def _handshake(
     done = loop.create_future()
 
     def create_layer() -> Any:
+        loaded = contexts.loaded()
         return SSLTransport_Transport(
             loop,
-            _TlsTransport(protocol),
-            contexts.current(),
+            _TlsTransport(protocol, contexts, loaded.authorities),
+            loaded.context,
             server_side=server_name is None,
             server_hostname=server_name,
             ssl_handshake_timeout=HANDSHAKE_TIMEOUT,

@@ -2,7 +2,8 @@
 
 A token is a MessagePack body followed by its HMAC-SHA256 under one key of the cluster's keyring. The MDS signs tokens
 and the servers verify them, so all of them have the keyring file, which is reloaded when it changes. To rotate keys,
-add a key and make it active, then remove the old key once its last token has expired.
+add a key and make it active, then remove the old key once its last token has expired. A server closes the
+connections whose token was signed with a key that has been removed.
 """
 
 from __future__ import annotations
@@ -30,6 +31,10 @@ VOLUME = "volume"
 SNAPSHOT = "snapshot"
 RESTORE = "restore"
 """The kind of scope that allows only filling the unrestored blocks of a volume."""
+MAX_LIFETIME_SECONDS = 86400.0
+"""The longest time for which a token may be issued."""
+MAX_REMAINING_SECONDS = 2 * MAX_LIFETIME_SECONDS
+"""A token that expires later than this is refused. The margin allows for a verifier whose clock is a day behind."""
 _MAC_SIZE = 32
 _MAX_TOKEN = 1024
 _REREAD_INTERVAL = 1.0
@@ -117,6 +122,8 @@ class Keyring:
         self._check(active, keys, "keyring")
         self.active = active
         self.keys = dict(keys)
+        self.version = 0
+        """Increases whenever the file is reloaded or saved."""
         self._clock = clock or SystemClock()
         self._path: Path | None = None
         self._stamp: tuple[int, int, int] = (0, 0, 0)
@@ -152,6 +159,7 @@ class Keyring:
             temporary.unlink(missing_ok=True)
             raise
         self._path, self._stamp = path, _stamp(path)
+        self.version += 1
 
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         """Return a token for `scope` (see `scope` and CLUSTER_SCOPE) that expires at the Unix time `expires`."""
@@ -182,6 +190,7 @@ class Keyring:
                 return
             self.active, self.keys = _read(self._path)
             self._stamp = stamp
+            self.version += 1
         except ConfigError:
             # The file is incomplete or missing, so keep using the keys in memory.
             return
@@ -206,7 +215,7 @@ class TokenVerifier:
         """Verify a token and return what it grants.
 
         Raises:
-            Unauthenticated: The token is malformed, forged or expired.
+            Unauthenticated: The token is malformed, forged, expired, or valid for too long.
             PermissionDenied: This version does not know its scope or rights.
         """
         token = bytes(token)
@@ -230,8 +239,14 @@ class TokenVerifier:
             )
         if not hmac.compare_digest(hmac.digest(key, body, sha256), mac):
             raise Unauthenticated("the token's signature is wrong", todo="Ask the MDS of this cluster for a token")
-        if not self.clock.wall() < fields.expires:
+        now = self.clock.wall()
+        if not now < fields.expires:
             raise Unauthenticated("the token has expired", todo="Refresh the session at the MDS to get a new one")
+        if fields.expires > now + MAX_REMAINING_SECONDS:
+            raise Unauthenticated(
+                "the token is valid for longer than the maximum lifetime of one day",
+                todo="Refresh the session at the MDS to get a new one. If that does not help, correct the clocks",
+            )
         return _identity(fields)
 
 

@@ -172,6 +172,12 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
         assert node_certificate.read(site.folder / "n1") == (b"", b"")
         of_etcd.cancel()
         foreign.cancel()
+
+        spec = {"nodes": ["n0"], "metaserver": {}, "credentials": {"compromisedNodes": ["n1"]}}
+        metadata = {"name": "curve", "namespace": NAMESPACE}
+        site.plane.apply({"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec})
+        with pytest.raises(PermissionDenied, match="compromisedNodes"):
+            await asyncio.wait_for(site.plugin(second, "n1").renew_if_needed(), 60)
     finally:
         serving.cancel()
 

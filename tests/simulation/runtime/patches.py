@@ -135,7 +135,7 @@ def start_pool(pool: Any) -> None:
 
 
 class SimHttp:
-    def __init__(self, *_: Any) -> None:
+    def __init__(self, *_: Any, **_options: Any) -> None:
         pass
 
     async def start(self) -> int:

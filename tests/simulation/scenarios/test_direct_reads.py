@@ -29,7 +29,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, MiB
 from curve_storage.wire import server, tickets
 from curve_storage.wire.messages import CHUNK, EXTENT, VECTOR, MessageType
-from curve_storage.wire.token import Keyring
+from curve_storage.wire.token import Keyring, TokenClaims
 from tests.simulation.cluster.world import KEYRING
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, SERVICE, Scenario, retry, run
 
@@ -165,6 +165,13 @@ async def attacks(scenario: Scenario) -> None:
         await assert_refused(channel.call(MessageType.CHUNK_DISCARD, meta, timeout=5), "volume token")
     await assert_refused(channel.call(MessageType.CHUNK_READ, header, timeout=5), "the token is for")
     assert await mount.use(part, 0, SIZE) == mount.data
+
+    keyring = Keyring.load(KEYRING)
+    reader = TokenClaims(SCOPE, 1, 11, "rw", 0.0)
+    lasting = tickets.verify(part.ticket, keyring, reader)
+    lasting.expires += 3600
+    signed = tickets.READ.pack(0, BLOCK_SIZE, 0, 0) + tickets.sign(lasting, keyring, reader)
+    await assert_refused(channel.call(MessageType.TICKET_READ, signed, timeout=5), "valid for longer")
 
     await scenario.store.put(release_marker(11), b"")
     await assert_refused(mount.store.request_tickets(mount.names), "released")

@@ -265,6 +265,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser.add_argument("-n", "--namespace")
     parser.add_argument("-A", action="store_true")
     parser.add_argument("--all", action="store_true")
+    parser.add_argument("--force", action="store_true")
     formats = ["name", "wide", "yaml", "json", "jsonpath"]
     parser.add_argument("-o", "--output", type=lambda text: text.partition("=")[0], choices=formats)
     parser.add_argument("--dry-run", choices=["client", "server"])
@@ -278,6 +279,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
         "--cascade",
         "--context",
         "--replicas",
+        "--field-selector",
         "--from",
         "--for",
         "--timeout",
@@ -324,7 +326,7 @@ def check_kubectl(words: tuple[str, ...]) -> None:
     annotations = [word for word in options.rest if "operator.curve.io/" in word]
     names = (ROOT / "operator" / "curve_operator" / "names.py").read_text()
     for word in annotations:
-        assert "/" + word.split("/")[1].split("=")[0].rstrip("-") in names
+        assert "/" + re.split("[=:]", word.split("/")[1])[0].rstrip("-") in names
 
 
 @pytest.mark.parametrize("command", of("kubectl"), ids=str)

@@ -107,7 +107,7 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
 
 def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = False) -> dict[str, set[str]]:
     users = {"curve-operator", "objectserver", "fs-worker", *DRIVER, *clients}
-    alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper", "snapshot-controller"}))
+    reporting = ("objectserver", *(DRIVER - {"keeper", "snapshot-controller"}))
     found = {
         "etcd:client": {"etcd", "mds", "snapshotclone", "curve-operator"},
         "etcd:peer": {"etcd"},
@@ -117,7 +117,9 @@ def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = Fa
         # Any application may ask for write ownership. The node plugin checks its token.
         "node:ownership": {EVERYONE},
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
-        **dict.fromkeys((f"{role}:http" for role in alone), scrapers),
+        # The operator asks these pods which credentials they use.
+        **{f"{role}:http": {"curve-operator", *scrapers} for role in reporting},
+        "curve-operator:http": scrapers,
     }
     scraped = (port for port in found if port.endswith(":http") and not (operator_apart and "operator" in port))
     found |= {port: {"dashboard", *found[port]} for port in scraped}

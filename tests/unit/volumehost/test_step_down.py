@@ -31,7 +31,7 @@ async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(module, "_PATIENT_INTERVAL", 0.001)
     monkeypatch.setattr(module, "VolumeHost", lambda *_: host)
     monkeypatch.setattr(module, "create_server", lambda: server)
-    monkeypatch.setattr(module, "HttpEndpoint", lambda *_: server)
+    monkeypatch.setattr(module, "HttpEndpoint", lambda *_, **_options: server)
     for name in ("ActiveHostLock", "listen", "metrics"):
         monkeypatch.setattr(module, name, MagicMock())
     daemon: Any = module.VolumeHostDaemon(configured(tmp_path), SystemClock())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -135,7 +136,7 @@ async def test_server_requires_a_token_for_everything_but_ping() -> None:
         with pytest.raises(Unauthenticated):
             await channel.call(MessageType.CHUNK_INFO, b"", timeout=10)
         await channel.call(MessageType.PING, b"", timeout=10)
-    good = keyring.sign(volume_scope(4), epoch=1, rights="rw", expires=4e9)
+    good = keyring.sign(volume_scope(4), epoch=1, rights="rw", expires=time.time() + 3600)
     async with connected(server, good) as channel:
         assert (await channel.call(MessageType.CHUNK_INFO, b"", timeout=10)).meta == b"ok"
 

@@ -11,6 +11,7 @@ import os
 import random
 import resource
 import struct
+import time
 import tracemalloc
 from typing import Any
 
@@ -165,7 +166,7 @@ def test_server_survives_malformed_streams() -> None:
 async def _malformed_streams() -> None:
     rng = random.Random(SEED)
     keyring = Keyring.generate()
-    token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=4e9)
+    token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=time.time() + 3600)
     server = make_server(keyring)
     fuzzer = Fuzzer(rng, token)
     loop = asyncio.get_running_loop()
@@ -240,7 +241,7 @@ def test_client_survives_malformed_replies() -> None:
 async def test_no_buffer_is_allocated_before_the_frame_header_is_validated(authenticated: bool) -> None:
     """A header alone must not make the server allocate what it announces, unless it is admitted and within limits."""
     keyring = Keyring.generate()
-    token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=4e9)
+    token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=time.time() + 3600)
     server = make_server(keyring)
     fuzzer = Fuzzer(random.Random(1), token)
     loop = asyncio.get_running_loop()

@@ -1,22 +1,6 @@
 {{- if .Values.cluster.enabled }}
 {{- if .Values.networkPolicy.enabled }}
-{{- $namespace := .Values.networkPolicy.operatorNamespace }}
-{{- if and (not $namespace) (.Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster") }}
-{{- $found := lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name }}
-{{- $namespace = dig "metadata" "annotations" "operator.curve.io/operator" "" $found | splitList "/" | first }}
-{{- end }}
-{{- /* No operator has claimed a new cluster yet. Only administrators can create the bindings that reveal where they run. */}}
-{{- $namespaces := list $namespace | compact }}
-{{- if not (or $namespace .Values.operator.enabled) }}
-{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
-{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "curve-operator" }}
-{{- range .subjects }}{{ $namespaces = append $namespaces .namespace | compact | uniq }}{{ end }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- /* Anyone who can create pods can give them any label, so each peer is also restricted to a namespace. */}}
-{{- $place := dict "matchExpressions" (list (dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" ($namespaces | default (list .Release.Namespace)))) }}
-{{- $operator := dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator")) }}
+{{- $operator := include "curve.operatorPeer" . | fromJson }}
 {{- $driver := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-csi")) }}
 {{- $clients := concat (list $operator $driver) (.Values.networkPolicy.clientsFrom | default list) }}
 {{- $stores := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.cluster.name)) }}
@@ -92,8 +76,9 @@ spec:
         matchLabels: {{ toJson $own }}
         matchExpressions:
         - {key: app.kubernetes.io/component, operator: In, values: [fs-worker, snapshotclone]}
+  # The operator queries /credentials while it replaces them.
   - ports: [{port: http}]
-    from: [{{ toJson $dashboard }}]
+    from: [{{ toJson $operator }}, {{ toJson $dashboard }}]
   {{- include "curve.scrapers" (list . "http") | trim | nindent 2 }}
 {{- end }}
 {{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.cluster.name }}

@@ -54,8 +54,8 @@ spec:
     matchLabels: {{- include "curve.csi.podLabels" (list . "keeper") | nindent 6 }}
   policyTypes: [Ingress, Egress]
 ---
-# Only metrics scrapers and the dashboard may connect, apart from the kubelet, which always can.
-# Egress is not restricted.
+# Only metrics scrapers, the dashboard and the operator may connect, apart from the kubelet, which always can.
+# The operator queries /credentials while it replaces them. Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -76,6 +76,7 @@ spec:
           app.kubernetes.io/name: curve
           app.kubernetes.io/instance: {{ .Values.cluster.name | quote }}
           app.kubernetes.io/component: dashboard
+    - {{ include "curve.operatorPeer" . }}
   {{- include "curve.scrapers" (list . (include "curve.csi.metricsPorts" .)) | trim | nindent 2 }}
 {{- end }}
 {{- $ports := include "curve.csi.metricsPorts" . }}

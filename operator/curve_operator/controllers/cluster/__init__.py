@@ -11,6 +11,6 @@ No progress is kept in memory. Each reconcile derives the next step from the obs
 stopped at any point.
 
 `parse_spec` converts the resource to `ClusterSettings`. `dependents` and `path_conflicts` add to the observed state.
-The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `backup`, `etcd_cleanup`,
-`deletion_blockers` and `deletion`.
+The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `replacement` (new
+keys after a leak), `backup`, `etcd_cleanup`, `deletion_blockers` and `deletion`.
 """

@@ -18,10 +18,11 @@ from curve_operator import names
 from curve_operator.clients import etcd
 from curve_operator.clients.mds import POOL_TIMEOUT, TIMEOUT, MdsConnection
 from curve_operator.controllers.changes import apply_manifest, set_finalizers
-from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.kube.secrets import encode
+from curve_operator.controllers.cluster.secrets import authority_data, parse_authority, parse_keyring
+from curve_operator.kube.secrets import data, encode
 from curve_operator.model.actions import (
     Action,
+    AdvanceReplacement,
     Apply,
     ChangeEtcd,
     ConfirmDeletion,
@@ -37,6 +38,7 @@ from curve_operator.model.actions import (
     StoreKeyring,
 )
 from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.replacement import Phase
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
@@ -120,6 +122,8 @@ def _describe(action: Action) -> str:
             return "write the certificate authority"
         case StoreKeyring():
             return "write the token keyring"
+        case AdvanceReplacement(secret=secret, state=state):
+            return f"bring Secret {secret} to the phase {state.phase.value}"
         case CreatePool(name=name):
             return f"create pool {name}"
         case DeletePool(name=name):
@@ -159,10 +163,14 @@ async def _apply_action(
             await kube.patch(StatefulSet, name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
-            await _write_secret(kube, settings, action.secret or settings.ca_secret, "ca", values)
+            name = action.secret or settings.ca_secret
+            # A newly generated CA still trusts its predecessors, so a replacement must begin again.
+            progress = _replacement_annotation(observed.get(Secret, name) if authority else None)
+            await _write_secret(kube, settings, name, "ca", values, progress)
         case IssueCertificate():
             if action.keep is None:
-                pair = tls.issue(action.authority, action.common_name, list(action.sans), now)
+                old = data(observed.get(Secret, action.secret), "tls.crt")
+                pair = tls.issue(action.authority, action.common_name, list(action.sans), now, replaces=old)
             else:
                 pair = tls.KeyPair(*action.keep)
             values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
@@ -174,9 +182,11 @@ async def _apply_action(
             else:
                 ring = keyring.parse(document, history, now)
                 ring, _ = keyring.rotate(ring, now, secrets.token_bytes)
-            values = {"keyring.json": ring.document()}
-            annotations = {names.ANNOTATION_KEYRING: ring.history()}
-            await _write_secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
+            await _write_keyring(
+                kube, settings, ring, _replacement_annotation(observed.get(Secret, settings.keyring_secret))
+            )
+        case AdvanceReplacement():
+            await _advance_replacement(kube, settings, observed, action, now)
         case CreatePool():
             secret = observed.get(Secret, settings.client_secret)
             client = await mds.client(settings, secret)
@@ -227,6 +237,49 @@ async def _set_admin_state(
         await client.topology.SetChunkServerState(request, timeout=TIMEOUT)
     if action.state != "draining":
         await annotate()
+
+
+async def _advance_replacement(
+    kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster, action: AdvanceReplacement, now: datetime
+) -> None:
+    """Change the keys in a Secret as a phase of their replacement requires, and record the phase in the same write."""
+    secret = observed.get(Secret, action.secret)
+    phase = action.state.phase
+    progress = {names.ANNOTATION_REPLACEMENT: action.state.to_annotation()}
+    if action.secret == settings.keyring_secret:
+        ring = parse_keyring(secret, now)
+        assert ring is not None
+        if phase is Phase.DISTRIBUTING:
+            ring = keyring.add_key(ring, now, secrets.token_bytes)
+        elif phase is Phase.SWITCHING:
+            ring = keyring.activate_newest(ring, now)
+        elif phase is Phase.REVOKING:
+            ring = keyring.keep_only_active(ring)
+        await _write_keyring(kube, settings, ring, progress)
+        return
+    authority = parse_authority(secret)
+    assert authority is not None
+    if phase is Phase.DISTRIBUTING:
+        authority = tls.add_successor(authority, action.secret, now)
+    elif phase is Phase.SWITCHING:
+        authority = tls.activate_upcoming(authority)
+    elif phase is Phase.REVOKING:
+        authority = tls.Authority(authority.current)
+    await _write_secret(kube, settings, action.secret, "ca", authority_data(authority), progress)
+
+
+def _replacement_annotation(secret: Secret | None) -> dict[str, str]:
+    """Return the Secret's record of a replacement, which a write would otherwise remove."""
+    annotations = secret.metadata.annotations if secret else {}
+    return {key: value for key, value in annotations.items() if key == names.ANNOTATION_REPLACEMENT}
+
+
+async def _write_keyring(
+    kube: KubeClient, settings: ClusterSettings, ring: keyring.Keyring, annotations: dict[str, str]
+) -> None:
+    values = {"keyring.json": ring.document()}
+    annotations = {**annotations, names.ANNOTATION_KEYRING: ring.history()}
+    await _write_secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
 
 
 async def _write_secret(

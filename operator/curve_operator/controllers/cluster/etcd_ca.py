@@ -45,15 +45,14 @@ def plan_etcd_ca(
     trusts_one_ca = tls.is_signed_by(data(existing[etcd.NAME], "tls.crt"), etcd_ca) and not etcd_ca.retired
     if trusts_one_ca and not observed.etcd.known:
         _plan_restart(observed, name, plan)
-    step, reason = tls.rotate(etcd_ca, name, now)
     # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
     expired = etcd_ca.current.certificate.not_valid_after_utc <= now
-    if etcd_ca.upcoming and not expired and not _members_trust(observed, etcd_ca):
-        step = etcd_ca
-        reason = ""
+    awaits_restarts = etcd_ca.upcoming is not None and not expired and not members_trust(observed, etcd_ca)
+    is_being_replaced = settings.credentials.is_pending_for(observed.get(Secret, name))
+    step, reason = tls.rotate(etcd_ca, name, now, hold=awaits_restarts or is_being_replaced)
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
-    started = _members_trust(observed, step)
+    started = members_trust(observed, step)
     for component, sans in desired:
         cert = data(existing[component], "tls.crt")
         key = data(existing[component], "tls.key")
@@ -72,15 +71,15 @@ def plan_renewal(
 ) -> None:
     """Renew the expiring etcd certificates of a paused or invalid cluster, without changing the CAs that they trust."""
     etcd_ca = parse_authority(observed.get(Secret, settings.etcd_ca_secret))
-    if etcd_ca is None or tls.expires_soon(etcd_ca.current.cert, now):
+    if etcd_ca is None or tls.date_problem(etcd_ca.current.cert, now):
         return
     for component, sans in _certificates(hosts):
         existing = observed.get(Secret, settings.tls_secret(component))
         cert = data(existing, "tls.crt")
-        if tls.is_signed_by(cert, etcd_ca) and tls.expires_soon(cert, now):
+        if tls.is_signed_by(cert, etcd_ca) and (cause := tls.date_problem(cert, now)):
             others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != etcd_ca.current.cert)
             signer = tls.Authority(etcd_ca.current, None, others)
-            plan.add(issue_certificate(settings, signer, component, sans, "the certificate expires soon"))
+            plan.add(issue_certificate(settings, signer, component, sans, cause))
 
 
 def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
@@ -109,7 +108,7 @@ def _certificates(hosts: Sequence[str]) -> list[CertificateRequest]:
     return [CertificateRequest(etcd.NAME, server_sans(hosts, ours=False)), CertificateRequest(names.ETCD_CLIENT, [])]
 
 
-def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
+def members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
     """Return whether every running member was started with this CA's trust bundle.
 
     Elapsed time cannot show this, because the rolling restart pauses while any member is down.

@@ -14,14 +14,16 @@ from curve_kube.objects.core import ConfigMap, Secret, Service
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.objects.workloads import Deployment, Job, PodDisruptionBudget, StatefulSet
-from curve_kube.selectors import Selector
+from curve_kube.selectors import Selector, match_fields
 from curve_operator import names, own_pods
 from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
+from curve_operator.clients.credentials import fetch_reports
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
-from curve_operator.controllers.cluster import path_conflicts
+from curve_operator.controllers.cluster import path_conflicts, replacement
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.observed import (
@@ -34,6 +36,7 @@ from curve_operator.model.observed import (
 )
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import Node
+from curve_operator.model.replacement import CredentialsView
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import CurveError
 
@@ -51,6 +54,9 @@ async def observe(
         list_nodes(kube),
     )
     objects = OwnedObjects(manifests)
+    # What a compromised node says about itself does not count.
+    compromised = settings.credentials.compromised_nodes
+    nodes = [replace(node, ready=False, ready_since=None) if node.name in compromised else node for node in nodes]
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
     service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
     view, mds_errors, service_errors = await asyncio.gather(
@@ -83,7 +89,22 @@ async def observe(
         with suppress(CurveError):
             cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
             observed = replace(observed, service_members=await fetch_service_members(cluster))
+    observed = replace(observed, credentials=await _observe_credentials(kube, settings, observed))
     return await with_dependents(kube, settings, observed)
+
+
+async def _observe_credentials(
+    kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster
+) -> CredentialsView:
+    """Find the pods that matter for a replacement of the credentials. They include the drivers and object servers."""
+    if replacement.is_pending(settings, observed):
+        pods = await kube.list_all(Pod, settings.namespace, strict=True)
+        asked = [pod for pod in pods if replacement.must_confirm(settings, observed, pod)]
+        return CredentialsView(pods, await fetch_reports(asked))
+    pods = []
+    for node in settings.credentials.compromised_nodes:
+        pods += await kube.list_all(Pod, settings.namespace, fields=match_fields({"spec.nodeName": node}), strict=True)
+    return CredentialsView(pods)
 
 
 async def list_owned(

@@ -10,10 +10,11 @@ from pydantic import BaseModel, ValidationError
 
 from curve_kube.objects.custom import LAST_APPLIED, CustomResource
 from curve_operator import names
-from curve_operator.api.cluster_spec import ClusterSpec
+from curve_operator.api.cluster_spec import ClusterSpec, Credentials
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.components import chunkserver, dashboard, etcd, mds, metaserver, snapshotclone
+from curve_operator.model.replacement import CredentialSettings
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
@@ -40,6 +41,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
     report_pruned_fields(reader, ClusterSpec, resource, is_deployed=bool(status.cluster_id))
     annotations = resource.metadata.annotations
     wipe = spec.cleanup_confirm == "Confirm"
+    credentials = spec.credentials or Credentials()
     settings = ClusterSettings(
         name=resource.name,
         namespace=resource.namespace,
@@ -61,6 +63,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
         metaserver=metaserver.parse_spec(reader, storage),
         snapshotclone=snapshotclone.parse_spec(reader),
         dashboard=dashboard.parse_spec(reader),
+        credentials=CredentialSettings(credentials.generation, frozenset(credentials.compromised_nodes or ())),
     )
     if len(settings.name) > names.MAX_CLUSTER_NAME:
         reader.problems.append(

@@ -13,6 +13,7 @@ from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster import backup, deletion, etcd_ca
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
+from curve_operator.controllers.cluster.replacement import plan_replacement
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_secrets
 from curve_operator.model.actions import ConditionUpdate, Plan, SetFinalizers
 from curve_operator.model.observed import ObservedCluster
@@ -61,6 +62,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         return plan, layout
     plan_secrets(settings, observed, now, plan)
     etcd_ca.plan_etcd_ca(settings, observed, hosts, now, plan)
+    plan_replacement(settings, observed, plan)
     for node in layout.missing_nodes:
         known_nodes = ", ".join(sorted(item.name for item in observed.nodes)[:5])
         plan.wait_for(

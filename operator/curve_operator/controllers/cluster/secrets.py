@@ -34,7 +34,7 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
             )
         )
         return
-    step, reason = tls.rotate(authority, settings.name, now)
+    step, reason = tls.rotate(authority, settings.name, now, hold=settings.credentials.is_pending_for(secret))
     if reason:
         plan.add(StoreAuthority(step, reason))
     _plan_node_trust_bundle(settings, observed, step, plan)
@@ -52,13 +52,13 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
 def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
     """Renew the certificates of a paused or invalid cluster, because they expire regardless."""
     authority = parse_authority(observed.get(Secret, settings.ca_secret))
-    if authority is None or tls.expires_soon(authority.current.cert, now):
-        # A new certificate cannot outlive its CA, so renewing would not help.
+    if authority is None or tls.date_problem(authority.current.cert, now):
+        # A new certificate is valid only while its CA is, so renewing would not help.
         return
     for component, sans in _certificates(settings):
         name = settings.tls_secret(component)
-        if tls.expires_soon(data(observed.get(Secret, name), "tls.crt"), now):
-            plan.add(issue_certificate(settings, authority, component, sans, "the certificate expires soon"))
+        if cause := tls.date_problem(data(observed.get(Secret, name), "tls.crt"), now):
+            plan.add(issue_certificate(settings, authority, component, sans, cause))
 
 
 def issue_certificate(
@@ -109,13 +109,14 @@ def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: dat
         plan.add(StoreKeyring("the cluster has no token signing keys yet"))
         return
     history = secret.metadata.annotations.get(names.ANNOTATION_KEYRING, "")
-    try:
-        ring = keyring.parse(document, history, now)
-    except (ValueError, KeyError, TypeError):
+    ring = parse_keyring(secret, now)
+    if ring is None:
         plan.wait_for(
             f"Secret {settings.keyring_secret} to be repaired, because it is not a keyring: restore it, or delete it "
             "and restart all daemons"
         )
+        return
+    if settings.credentials.is_pending_for(secret):
         return
     if not history:
         plan.add(StoreKeyring("recording the age of the token signing keys", ring.document(), ring.history()))
@@ -133,6 +134,18 @@ def _trusted_certificates(settings: ClusterSettings, observed: ObservedCluster) 
     found = [item for item in observed.objects.of_kind(Secret) if item.name not in etcd_secrets]
     bundles = [data(item, "ca.crt") for item in found]
     return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.is_parsable(pem)))
+
+
+def parse_keyring(secret: Secret | None, now: datetime) -> keyring.Keyring | None:
+    """Return the token keyring stored in the Secret, or None if it is missing or malformed."""
+    if secret is None:
+        return None
+    try:
+        return keyring.parse(
+            data(secret, "keyring.json"), secret.metadata.annotations.get(names.ANNOTATION_KEYRING, ""), now
+        )
+    except (ValueError, KeyError, TypeError):
+        return None
 
 
 def parse_authority(secret: Secret | None) -> tls.Authority | None:

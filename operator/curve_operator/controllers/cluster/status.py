@@ -21,7 +21,7 @@ from curve_operator.api.cluster_status import (
 )
 from curve_operator.components import COMPONENTS, dashboard, snapshotclone
 from curve_operator.components.base import SOME_MISSING, PlanContext
-from curve_operator.controllers.cluster import old_kernels
+from curve_operator.controllers.cluster import old_kernels, replacement
 from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.actions import ConditionUpdate, Plan
@@ -166,7 +166,7 @@ def _health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) -> tup
         if (update.ok is False or update.reason == SOME_MISSING)
         and update.message
         and update.reason != names.NO_BACKUP_TARGET
-        and update.type not in (*NEGATIVE_CONDITIONS, zone_spread.CONDITION)
+        and update.type not in (*NEGATIVE_CONDITIONS, zone_spread.CONDITION, replacement.CONDITION)
     ]
     if not mds.known:
         if pool_created:

@@ -117,8 +117,8 @@ class TicketService:
             _refused.labels("signature").inc()
             raise
         # Without tokens, this server's clock does not follow the cluster's, and there is no access to end.
-        if self._keyring is not None and not self._clock.wall() < ticket.expires:
-            raise _refusal("expired", "the ticket has expired")
+        if self._keyring is not None and not 0 < ticket.expires - self._clock.wall() <= tickets.MAX_REMAINING_SECONDS:
+            raise _refusal("expired", "the ticket has expired, or is valid for longer than a ticket may be")
         if before > offset or offset + length + after > ticket.length:
             raise _refusal("range", "the range is outside the ticket")
         # The range may end within a block, unless a margin follows it.

@@ -20,6 +20,7 @@ from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.units import MiB
 from curve_storage.wire.channel import split_address
@@ -92,7 +93,8 @@ class ObjectServer:
         host, port = split_address(config.http)
         # A restart does not help against the outage of a volume's cluster, so only a directory can fail liveness.
         liveness = disk.health_problem if disk is not None else lambda: None
-        http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
+        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring)
+        http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness, credentials=credentials)
         await http.start()
         self._closing.push_async_callback(http.stop)
         log.info(

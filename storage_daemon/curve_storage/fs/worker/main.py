@@ -14,6 +14,7 @@ from curve_storage.startup.config import load
 from curve_storage.startup.entrypoint import run_daemon
 from curve_storage.startup.programs import launcher
 from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
 
@@ -29,7 +30,14 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
         cluster = Cluster(ClientConfig(mds=config.mds, tls=config.tls))
         closing.push_async_callback(cluster.close)
         worker = Worker(cluster, config)
-        http = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, worker.readiness_problem)
+        credentials = CredentialFiles(lambda: [config.tls])
+        http = HttpEndpoint(
+            *split_address(config.http),
+            metrics.registry(),
+            lambda: None,
+            worker.readiness_problem,
+            credentials=credentials,
+        )
         await http.start()
         closing.push_async_callback(http.stop)
         async with asyncio.TaskGroup() as tasks:

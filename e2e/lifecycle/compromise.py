@@ -1,0 +1,104 @@
+"""Follow the guide "A node was compromised", while an intruder uses the credentials that the node had."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+
+from curve_operator import names
+from e2e.lifecycle.installation import TIMEOUT, LifecycleInstallation
+from testkit import intruder
+from testkit.docs.documents import section_blocks
+from testkit.installation.install import CLUSTER, NAMESPACE
+
+_GUIDE = "secure-a-cluster"
+_EXAMPLE_NODE = "worker-3"
+
+
+def replace_credentials(site: LifecycleInstallation) -> None:
+    """Treat the last node as compromised, and bring it back afterwards as if it had been reinstalled."""
+    node = site.kube_cluster.nodes()[-1]
+    with _intruder_in_pod(site, node.name) as process:
+        before = _try_everything(process)
+        assert all(before.values()), f"the stolen credentials do not work to begin with: {before}"
+        node.stop()
+        _run_section(site, "Isolate the node", node.name)
+        _run_section(site, "Replace Curve's credentials", node.name)
+        after = _try_everything(process)
+        site.progress.log(f"what the intruder can still use: {after}")
+        assert not any(after.values()), f"stolen credentials still work: {after}"
+    site.loads.await_writing()
+
+    # The later scenarios need three nodes. This one has missed a whole replacement, and returns during the next.
+    site.kubectl("patch", "curvecluster", CLUSTER, "--type=merge", "-p", '{"spec":{"credentials":null}}')
+    site.kubectl("taint", "node", node.name, f"{names.TAINT_COMPROMISED}-", "node.kubernetes.io/out-of-service-")
+    node.start()
+
+
+def _run_section(site: LifecycleInstallation, heading: str, node: str) -> None:
+    box = site.kube_cluster
+    environment = {**box.environment(), "PATH": f"{box.paths.bin}:{os.environ['PATH']}"}
+    for block in section_blocks(_GUIDE, heading):
+        script = block.text.replace(_EXAMPLE_NODE, node)
+        with site.progress.step(script.strip()):
+            subprocess.run(["bash", "-ec", script], env=environment, check=True, timeout=2 * TIMEOUT)
+
+
+@contextmanager
+def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[subprocess.Popen[str]]:
+    """Run the intruder in an MDS pod on another node, from which the network policies let it reach every server."""
+    pods = site.kube_cluster.get("pods", "-n", NAMESPACE, "-l", names.selector(CLUSTER))["items"]
+
+    def survivor(component: str) -> dict[str, Any]:
+        candidates = (pod for pod in pods if pod["metadata"]["labels"][names.LABEL_COMPONENT] == component)
+        return next(pod for pod in candidates if pod["spec"]["nodeName"] != compromised)
+
+    def address(component: str) -> str:
+        pod = survivor(component)
+        return f"{pod['status']['podIP']}:{pod['spec']['containers'][0]['ports'][0]['containerPort']}"
+
+    def secret(name: str) -> dict[str, str]:
+        stored = site.kube_cluster.get("secret", f"{CLUSTER}-{name}", "-n", NAMESPACE)["data"]
+        return {key: base64.b64decode(value).decode() for key, value in stored.items()}
+
+    loot = intruder.Loot(
+        admin=secret("admin-tls"),
+        etcd=secret("etcd-client-tls"),
+        keyring=secret("keyring")["keyring.json"],
+        current_tls="/etc/curve/tls",
+        current_etcd_tls="/etc/curve-etcd-tls",
+        mds_address=address("mds"),
+        chunkserver_address=address("chunkserver"),
+        # The members restart and get new addresses. The Service always names those that run.
+        etcd_address=f"{CLUSTER}-etcd.{NAMESPACE}.svc:{address('etcd').rpartition(':')[2]}",
+    )
+    program = ("python3", "-c", Path(intruder.__file__).read_text())
+    host = survivor("mds")["metadata"]["name"]
+    command = site.kube_cluster.command("kubectl", "-n", NAMESPACE, "exec", "-i", host, "--", *program)
+    environment = site.kube_cluster.environment()
+    with subprocess.Popen(
+        command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        _send(process.stdin, msgspec.json.encode(loot).decode())
+        yield process
+
+
+def _try_everything(process: subprocess.Popen[str]) -> dict[str, bool]:
+    _send(process.stdin, "try")
+    assert process.stdout is not None
+    results: dict[str, bool] = json.loads(process.stdout.readline())
+    return results
+
+
+def _send(stream: IO[str] | None, line: str) -> None:
+    assert stream is not None
+    stream.write(f"{line}\n")
+    stream.flush()

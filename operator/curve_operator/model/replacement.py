@@ -1,0 +1,103 @@
+"""The state of a replacement of a cluster's credentials, which a change of `spec.credentials` requests.
+
+The Secrets of the two CAs and of the token keyring each record their progress in an annotation. It is written together
+with the keys, so the operator can stop at any point, and does not depend on the resource's status.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+from curve_kube.objects.core import Secret
+from curve_kube.objects.pods import Pod
+from curve_operator import names
+from curve_storage.telemetry.credentials import CredentialReport
+
+
+class Phase(Enum):
+    """A phase of a replacement. They follow each other in this order, and are the reasons of its condition."""
+
+    ISOLATING = "Isolating"
+    """A compromised node can read the Secrets, so no new key is written."""
+    DISTRIBUTING = "Distributing"
+    """The new keys are trusted, and the old ones still sign."""
+    SWITCHING = "Switching"
+    """The new keys sign, and the old ones are still trusted."""
+    REVOKING = "Revoking"
+    """The old keys have left the Secrets."""
+    REPLACED = "Replaced"
+    """No pod trusts the old keys."""
+
+    @property
+    def position(self) -> int:
+        return list(Phase).index(self)
+
+    @property
+    def following(self) -> Phase:
+        return list(Phase)[self.position + 1]
+
+
+@dataclass(frozen=True)
+class Replacement:
+    """How far one Secret has come with a request. See `CredentialSettings.request`."""
+
+    request: str
+    phase: Phase
+
+    def to_annotation(self) -> str:
+        return f"{self.phase.value}/{self.request}"
+
+
+NEVER_REQUESTED = Replacement("", Phase.REPLACED)
+
+
+def stored_replacement(secret: Secret | None) -> Replacement:
+    """Return the state that a Secret records. A malformed one makes the replacement start again."""
+    text = secret.metadata.annotations.get(names.ANNOTATION_REPLACEMENT, "") if secret else ""
+    if not text:
+        return NEVER_REQUESTED
+    phase, _, request = text.partition("/")
+    try:
+        return Replacement(request, Phase(phase))
+    except ValueError:
+        return Replacement(request, Phase.ISOLATING)
+
+
+@dataclass(frozen=True)
+class CredentialSettings:
+    """The settings from `spec.credentials`."""
+
+    generation: int = 0
+    compromised_nodes: frozenset[str] = frozenset()
+
+    @property
+    def request(self) -> str:
+        """A value that changes with these settings, and is empty for the defaults."""
+        if not self.generation and not self.compromised_nodes:
+            return ""
+        return names.short_hash(f"{self.generation} {sorted(self.compromised_nodes)}", 16)
+
+    def is_pending_for(self, secret: Secret | None) -> bool:
+        """Return whether the replacement of a Secret's keys has yet to begin or to end."""
+        return stored_replacement(secret) != Replacement(self.request, Phase.REPLACED)
+
+
+DEFAULT_CREDENTIALS = CredentialSettings()
+
+
+@dataclass(frozen=True)
+class CredentialsView:
+    """Which pods have the cluster's credentials.
+
+    Attributes:
+        pods: All pods of the namespace during a replacement. Otherwise only those on compromised nodes.
+        reports: What each pod that has answered uses, by pod name.
+    """
+
+    pods: Sequence[Pod] = ()
+    reports: Mapping[str, CredentialReport] = field(default_factory=dict)
+
+
+NO_CREDENTIALS_VIEW = CredentialsView()

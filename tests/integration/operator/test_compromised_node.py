@@ -1,0 +1,225 @@
+"""Test the replacement of a cluster's credentials with a real API server, real daemons and a volume under I/O."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+from collections.abc import AsyncIterator, Callable
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_kube.client import KubeClient
+from curve_kube.objects.core import Node, Secret
+from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
+from curve_operator import names
+from curve_operator.clients import etcd
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
+from curve_operator.kube.connection import connect
+from curve_operator.model.observed import data_node
+from curve_operator.model.settings import ClusterSettings
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.proto import mds_pb2
+from curve_storage.startup.config import TlsFiles
+from curve_storage.units import GiB
+from testkit.intruder import Intruder, Loot
+from tests.support.control_plane import ControlPlane
+from tests.support.fake_kubelet import FakeKubelet
+from tests.support.kube_objects import list_manifests
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
+NAMESPACE = "compromised"
+NODES = ["c0", "c1", "c2"]
+BAD_NODE = "c2"
+SPEC = {
+    "etcd": {"config": {"heartbeat-interval": "100", "election-timeout": "1000"}},
+    "mds": {"count": 1, "config": {"over_provisioning": "20"}},
+    "storage": {
+        "nodes": [{"name": name} for name in NODES],
+        "directories": [{"path": "/d", "size": "512Mi"}],
+        "pools": [{"name": "default", "replicas": 3, "copysets": 1}],
+    },
+}
+
+
+class Site:
+    """A cluster whose pods run as local processes. The test drives its reconciles and schedules its pods."""
+
+    def __init__(self, plane: ControlPlane, kube: KubeClient, pods: FakeKubelet) -> None:
+        self.plane = plane
+        self.kube = kube
+        self.pods = pods
+        self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
+        self.status: dict[str, Any] = {}
+        self.phases: list[str] = []
+        self.schedulable = set(NODES)
+
+    @property
+    def condition(self) -> dict[str, str]:
+        found = (each for each in self.status["conditions"] if each["type"] == "CredentialsReplaced")
+        return next(found, {"reason": "", "message": ""})
+
+    async def secret(self, name: str) -> dict[str, str]:
+        stored = await self.kube.get_manifest(Secret, f"demo-{name}", NAMESPACE)
+        assert stored is not None
+        return {key: base64.b64decode(value).decode() for key, value in stored["data"].items()}
+
+    async def kubectl(self, *arguments: str, text: str | None = None) -> None:
+        done = await asyncio.to_thread(self.plane.kubectl, "-n", NAMESPACE, *arguments, text=text)
+        assert done.returncode == 0, done.stderr
+
+    async def until(self, done: Callable[[], object]) -> None:
+        try:
+            async with asyncio.timeout(150):
+                while True:
+                    await self._schedule()
+                    await self.pods.sync()
+                    await self.operator.reconcile(NAMESPACE, "demo")
+                    self.status = (await self.kube.get_manifest(CurveCluster, "demo", NAMESPACE) or {})["status"]
+                    self.phases.append(self.condition["reason"])
+                    if done():
+                        return
+                    await asyncio.sleep(0.5)
+        except TimeoutError:
+            shown = {key: self.status[key] for key in ("message", "reasons", "waitingFor", "etcdMembers")}
+            raise WaitTimeout(f"it stays so: {json.dumps(shown, indent=1)}") from None
+
+    async def _schedule(self) -> None:
+        """Bind each pod to its node, and remove those that are terminating."""
+        nodes = {each.name: data_node(each) for each in await self.kube.list_all(StatefulSet, NAMESPACE)}
+        for pod in await self.kube.list_all(Pod, NAMESPACE):
+            node = nodes.get(pod.name.rpartition("-")[0]) or NODES[0]
+            if pod.is_deleting:
+                await self.kube.delete(Pod, pod.name, NAMESPACE, force=True)
+            elif not pod.spec.node_name and node in self.schedulable:
+                binding = {
+                    "apiVersion": "v1",
+                    "kind": "Binding",
+                    "metadata": {"name": pod.name},
+                    "target": {"name": node},
+                }
+                address = f"/api/v1/namespaces/{NAMESPACE}/pods/{pod.name}/binding"
+                await asyncio.to_thread(
+                    self.plane.kubectl, "create", "--raw", address, "-f", "-", text=json.dumps(binding)
+                )
+
+
+@pytest.fixture
+async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    metadata = {"name": "demo", "namespace": NAMESPACE}
+    kubernetes.apply(
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
+        *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in NODES),
+        {"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": SPEC},
+    )
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    async with connect() as kube:
+        pods = FakeKubelet(kube, NAMESPACE, tmp_path)
+        pods.updates_all_pods = True
+        # This mapping replaces cluster DNS.
+        members: dict[str, str] = {}
+
+        def host(self: ClusterSettings, member: str) -> str:
+            members[pods.address(f"{member}-0")] = member
+            return pods.address(f"{member}-0")
+
+        monkeypatch.setattr(ClusterSettings, "etcd_host", host)
+        monkeypatch.setattr(etcd, "member_name_from_host", members.__getitem__)
+        monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: pods.address(f"demo-mds-{index}"))
+        made = Site(kubernetes, kube, pods)
+        try:
+            for name in NODES:
+                await kube.patch(Node, name, "", {"spec": {"taints": None}})
+                ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+                await kube.patch(Node, name, "", ready, subresource="status")
+            yield made
+        finally:
+            pods.close()
+            await made.operator.close()
+            kubernetes.kubectl("delete", "node", *NODES)
+            kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
+
+
+async def write_and_verify(volume: BlockVolume, stop: asyncio.Event) -> int:
+    """Write blocks and read them back until `stop` is set, and return their number. An I/O error is raised."""
+    written = 0
+    while not stop.is_set():
+        block = os.urandom(4096)
+        await volume.write(written % 256 * 4096, block)
+        assert bytes(await volume.read(written % 256 * 4096, 4096)) == block
+        written += 1
+        await asyncio.sleep(0.02)
+    return written
+
+
+async def test_stolen_credentials_are_refused_after_the_replacement_and_io_continues(
+    site: Site, tmp_path: Path
+) -> None:
+    await site.until(lambda: site.status["health"] == "Healthy" and not site.status["waitingFor"])
+    # The client shares the files of the MDS, which the kubelet updates.
+    files = tmp_path / "demo-mds-0" / "tls"
+    tls = TlsFiles(ca=files / "ca.crt", cert=files / "tls.crt", key=files / "tls.key")
+    cluster = Cluster(ClientConfig(mds=site.status["endpoints"]["mds"], tls=tls))
+    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/busy", size=GiB))
+    volume = await BlockVolume.open(cluster, path="/busy", timeout=120)
+    stop = asyncio.Event()
+    writer = asyncio.create_task(write_and_verify(volume, stop))
+    slow_pod = f"{names.chunkserver_name('demo', 'c0', '/d')}-0"
+    loot = Loot(
+        admin=await site.secret("admin-tls"),
+        etcd=await site.secret("etcd-client-tls"),
+        keyring=(await site.secret("keyring"))["keyring.json"],
+        current_tls=str(files),
+        current_etcd_tls=str(tmp_path / "demo-mds-0-etcd-tls"),
+        mds_address=site.status["endpoints"]["mds"][0],
+        chunkserver_address=f"{site.pods.address(slow_pod)}:8200",
+        etcd_address=f"{site.pods.address('demo-etcd-a-0')}:2379",
+    )
+    intruder = Intruder(loot, tmp_path / "intruder")
+    before = await intruder.try_everything()
+    assert all(before.values()), before
+    leaked = {name: await site.secret(name) for name in ("ca", "etcd-ca", "keyring")}
+
+    # No key changes while the node could read it.
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": {"credentials": {"compromisedNodes": [BAD_NODE]}}})
+    await site.until(lambda: "kubectl taint node c2" in site.condition["message"])
+    await site.kubectl("taint", "node", BAD_NODE, f"{names.TAINT_COMPROMISED}:NoExecute")
+    await site.until(lambda: "to leave node c2" in site.condition["message"])
+    assert leaked == {name: await site.secret(name) for name in leaked}
+
+    # A pod whose files are not updated holds up the switch to the new keys. The compromised node does not.
+    site.pods.stale.add(slow_pod)
+    site.schedulable.remove(BAD_NODE)
+    workloads = await site.kube.list_all(StatefulSet, NAMESPACE)
+    site.pods.dead |= {each.name for each in workloads if data_node(each) == BAD_NODE}
+    await site.kubectl("delete", "pods", "--field-selector", f"spec.nodeName={BAD_NODE}", "--force")
+    await site.until(lambda: site.condition["message"] == f"waiting for the pods {slow_pod} to trust the new keys")
+    assert (await site.secret("ca"))["tls.crt"] == leaked["ca"]["tls.crt"]
+    site.pods.stale.clear()
+
+    await site.until(lambda: site.condition["reason"] == "Replaced")
+    await site.kubectl("wait", "curvecluster/demo", "--for=condition=CredentialsReplaced", "--timeout=30s")
+    after = await intruder.try_everything()
+    assert not any(after.values()), after
+    phases = [phase for phase, _ in groupby(site.phases) if phase]
+    assert phases == ["Isolating", "Distributing", "Switching", "Revoking", "Replaced"]
+    assert BAD_NODE not in [member["node"] for member in site.status["etcdMembers"]]
+    stored = json.dumps([each["data"] for each in await list_manifests(site.kube, Secret, NAMESPACE)])
+    for secret in (*leaked.values(), loot.admin, loot.etcd):
+        assert not any(base64.b64encode(value.encode()).decode() in stored for value in secret.values())
+
+    stop.set()
+    assert await writer > 100
+    await volume.write(0, bytes(4096))
+    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/later", size=GiB))
+    for each in (intruder, volume, cluster):
+        await each.close()
