@@ -270,9 +270,11 @@ class EtcdElection:
                 self.abandon("the lease has expired")
                 raise StopRepeating
             interval = lease.ttl / 3
+            # Allow the next renewal three times as long as this one took.
             attempt = min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
             renewed += 1
             resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
+            # A renewal proves only that the lease exists. The key may have been deleted separately.
             is_check_due = resumed or renewed % 2 == 0
             if is_check_due and (self._checking is None or self._checking.done()):
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
@@ -311,6 +313,7 @@ class EtcdElection:
         # A reply that is already out of date must not postpone the moment at which this candidate gives up.
         if deadline <= now:
             return False
+        # This is how long the lease has been in doubt. It is negative if the renewal has come in time.
         doubted = now - self._deadline
         self._deadline = max(self._deadline, deadline)
         if doubted < 0 or not self._leading:
@@ -330,6 +333,7 @@ class EtcdElection:
 
         This runs separately from the renewals, because a read may have to wait for etcd's disks.
         """
+        # Only a process that led before the read is sure to have had a key. A candidate may still be creating it.
         led = self._leading
         with suppress(CurveError):
             listing = await self._candidate_reader.read(deadline=lease.ttl)

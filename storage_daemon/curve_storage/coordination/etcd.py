@@ -2,6 +2,10 @@
 
 It uses aetcd's generated gRPC stubs over its own channels, because aetcd's client supports neither TLS, nor several
 endpoints, nor limits on range reads. Keys are bytes. The configured prefix is added and removed transparently.
+
+All requests go to one member until it fails, and then to the next (see `EtcdClient.call`). A member is identified by
+its *position* in the list of endpoints. A failed request is sent again only if it is *repeatable*, which means that a
+second execution does no harm, or if it certainly never reached etcd.
 """
 
 from __future__ import annotations
@@ -158,6 +162,7 @@ class EtcdClient:
 
     async def revision(self) -> int:
         """Return etcd's current revision, using a linearizable read."""
+        # The key need not exist, because the header of every reply has the revision.
         reply = await self.call(lambda stubs: stubs.kv.Range, rpc.RangeRequest(key=self._prefix + b"revision"))
         return int(reply.header.revision)
 
@@ -185,6 +190,7 @@ class EtcdClient:
             if not reply.more:
                 return
             last = bytes(reply.kvs[-1].key)
+            # Continuing from a key before the start of this page would read the same keys again.
             if last < start:
                 where = f"etcd {self._targets[self._current].address}"
                 self.fail_over(self._current)
@@ -193,7 +199,10 @@ class EtcdClient:
             start = last + b"\0"
 
     async def get_from_each(self, key: bytes) -> list[tuple[str, KeyValue]]:
-        """Return each member's address and its own copy of the key, omitting those that lack it or do not reply."""
+        """Return each member's address and its own copy of the key, omitting those that lack it or do not reply.
+
+        The MDS uses this to repair a record that is corrupt on one member.
+        """
         request = rpc.RangeRequest(key=self._prefix + key)
         replies = await asyncio.gather(
             *(self._read_from_member(position, request) for position in range(len(self._targets)))
@@ -203,7 +212,8 @@ class EtcdClient:
     async def count_on_each(self, prefix: bytes, revision: int, expected: int) -> dict[str, int]:
         """Return how many keys under `prefix` each member had at `revision`, by address.
 
-        The call returns as soon as a majority reports the `expected` count, so an unreachable member causes no delay.
+        A differing count reveals a member on which a corrupt key has disappeared from the range. The call returns as
+        soon as a majority reports the `expected` count, so an unreachable member causes no delay.
         """
         start = self._prefix + prefix
         request = rpc.RangeRequest(key=start, range_end=prefix_end(start), revision=revision, count_only=True)
@@ -349,7 +359,8 @@ class EtcdClient:
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         failures = 0
         while True:
-            # A background loop that makes many requests, or waits for an unreachable etcd, does not hang.
+            # Report a sign of life, so that a background loop that makes many requests, or waits for an unreachable
+            # etcd, is not considered to hang.
             note_progress()
             position = self._current
             stubs = self.member(position)
@@ -363,7 +374,9 @@ class EtcdClient:
                 error = _translate(raised, stubs.address)
                 retryable = raised.code() in _FAILOVER_CODES
                 _failures.inc()
+                # Only a failure to connect proves that the request has not reached etcd.
                 unsent = "failed to connect" in (raised.details() or "").lower()
+            # A lease renewal reports the failure of its stream in this way.
             except Unavailable as raised:
                 error = raised
                 retryable = True

@@ -75,6 +75,7 @@ class FencedStore:
         await election.wait_while_in_doubt()
         guard = election.guard
         term = election.term
+        # A new term has a new lease, and therefore new slot keys that do not exist yet.
         if term != self._term:
             self._term = term
             self._slots = {}
@@ -85,6 +86,8 @@ class FencedStore:
         previous = self._slots.get(slot)
         slot_unchanged = Compare.absent(key) if previous is None else Compare.equals(key, previous)
         revision, newest_slot = self._newest
+        # The key that recorded the newest commit must have been modified at that revision or later, since the slot may
+        # have been reused. Before the first commit, `revision` is 0 and the condition always holds.
         not_rolled_back = Compare(election.commit_key(newest_slot), "mod", ">", revision - 1)
         mark = self._client.put_operation(key, commit_id, election.lease_id)
         try:

@@ -77,7 +77,8 @@ def read(file: File, prefix: bytes, *, where: str, checksum: bool = True) -> dic
 
 
 def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
-    # A database consists of whole pages, so a remainder is a checksum and is verified even if none is required.
+    # A database consists of whole pages, whose size is a multiple of 512 bytes. A remainder is therefore a checksum,
+    # and is verified even if none is required.
     if checksum or len(file) % 512:
         _verify(file)
     page_size, root = _newest_meta(file)

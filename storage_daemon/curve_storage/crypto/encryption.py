@@ -2,7 +2,19 @@
 
 `KeyWrapper` protects the data keys with which clients encrypt. `Sealer` encrypts and authenticates backups.
 
-Without a keyring, sealed data takes the same form and size, but stays readable, and its tags only detect damage.
+The *master keys* are the named keys of the administrator's keyring, of which the *active* one protects new data. They
+are never used directly: a separate key is derived from them for each use. A *fingerprint* is a public value that
+identifies a master key whatever its name is.
+
+`Sealer` produces *envelopes*, which have this layout:
+
+    magic, version, key name, fingerprint, salt | message | GCM tag | SHA-256 of all that precedes
+
+The checksum needs no key and is verified first, so that a damaged header is reported as corruption and not as a wrong
+key. The tag detects forgery.
+
+Without a keyring, an envelope is *plain*. It has the same form and size, with an empty key name and a master key of
+zeros, but stays readable, and its tag only detects damage.
 """
 
 from __future__ import annotations
@@ -29,6 +41,7 @@ CHECKSUM_BYTES: Final = 32
 MAGIC: Final = b"CURVEENC"
 _HEADER: Final = struct.Struct(f"<8sI{MAX_NAME_LENGTH}s8s32s")
 _ZERO_NONCE: Final = bytes(12)
+"""A fixed nonce is safe for envelopes, because each has its own key, which is derived from its random salt."""
 _PLAIN_KEY: Final = bytes(KEY_BYTES)
 _ADD_KEY: Final = "Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName"
 
@@ -114,7 +127,8 @@ class Sealer:
             raise NewerVersion(f"the data has format {version}, which is newer than this release", todo="Upgrade Curve")
         name = padded.rstrip(b"\0").decode(errors="replace")
         if name and self.keyring:
-            # Merging two keyrings may have renamed the key.
+            # Merging two keyrings may have renamed the key, so look for its fingerprint. If no key has it, the recorded
+            # name is kept, and the checks below report that the key is missing or different.
             names = [each for each, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
             name = names[0] if names and name not in names else name
         master = self._find_key(name)
@@ -148,8 +162,8 @@ class WrappedKey(msgspec.Struct, frozen=True):
 
     Attributes:
         master: The name that the master key had. `fingerprint` identifies that key.
-        previous: The hexadecimal fingerprint of the master key before the last rotation, until all copies of this
-            record are replaced.
+        previous: The hexadecimal fingerprint of the master key before the last rotation. It is set until the copies of
+            this record in the copysets have been replaced, because a restore from them would still need that key.
     """
 
     master: str

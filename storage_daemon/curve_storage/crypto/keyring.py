@@ -34,8 +34,8 @@ class Keyring:
     """Master keys by name. New data is encrypted with the key `active`, and all keys decrypt.
 
     Attributes:
-        lost: The hexadecimal fingerprints of keys that the administrator cannot put back. Their absence does not make
-            the keyring count as outdated.
+        lost: The hexadecimal fingerprints of keys that the administrator cannot put back. Normally the MDS considers a
+            keyring outdated if it lacks a key that is needed, and does not use its active key. These keys are exempt.
     """
 
     active: str

@@ -1,4 +1,12 @@
-"""The forms of actions: what they ask for, what effect they announce, and which input they accept."""
+"""The forms of actions: what they ask for, what effect they announce, and which input they accept.
+
+An *action* is a change that a user starts from the dashboard. Its *target* is the name of a PVC, the ID of a disk or of
+a volume in the trash, or empty for a metadata backup. Forms are built from the user's `View`, so nobody can act on an
+object that they cannot see.
+
+`state.unknown["backups"]` is absent if the backups were listed, NO_BACKUP_STORE if the cluster has no backup target,
+and otherwise the reason why the listing failed.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +93,7 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
         if volume is None:
             raise NotFound("the volume is not in the trash")
         return Form(kind, target, f"Recover {volume.name}", "The volume returns to its path. No PVC is created.")
+    # The remaining kinds are DRAIN and CANCEL_DRAIN.
     disk = next((each for each in view.state.disks if str(each.id) == target), None)
     if disk is None:
         raise NotFound("there is no such disk")
@@ -126,6 +135,7 @@ def _create_claim_form(kind: ActionKind, volume: Volume, state: ClusterState) ->
         effect = f"The PVC grows from {format_size(volume.size)} while it stays in use. It cannot shrink again."
         size = Field("size", "New size", format_quantity(volume.size + GiB), minimum=volume.size + 1)
         return form(f"Expand {volume.name}", effect, (size,))
+    # The remaining kind is LIMIT.
     if volume.kind != BLOCK:
         raise FailedPrecondition("only block volumes have I/O limits")
     fields = (
@@ -136,6 +146,7 @@ def _create_claim_form(kind: ActionKind, volume: Volume, state: ClusterState) ->
 
 
 def _suggest_name(volume: Volume, word: str, time: float) -> str:
+    # With 38 characters, a word of up to 8, the time of 15 and two dashes, the name has at most the allowed 63.
     stem = re.sub("[^a-z0-9]+", "-", volume.name.rpartition("/")[2].lower())[:38].strip("-")
     return f"{stem}-{word}-{datetime.fromtimestamp(time, UTC):%Y%m%d-%H%M%S}".lstrip("-")
 

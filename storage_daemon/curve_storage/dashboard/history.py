@@ -22,7 +22,11 @@ class Points:
 
 
 class _Ring:
-    """The latest `length` rows of `width` 32-bit floats. Each row is the average of `step` seconds."""
+    """The latest `length` rows of `width` 32-bit floats. Each row is the average of `step` seconds.
+
+    Time is divided into *slots* of `step` seconds. The row of a slot is stored at `slot % length`, where it overwrites
+    the oldest one. NaN stands for a value that was not measured.
+    """
 
     def __init__(self, step: int, length: int, width: int) -> None:
         self._step = step
@@ -37,12 +41,14 @@ class _Ring:
     def add(self, start: float, end: float, row: Sequence[float | None]) -> None:
         """Record values that were measured from `start` to `end`. Slots that were skipped before that stay empty."""
         first, last = int(start // self._step), int(end // self._step)
-        # This is the first row, or the clock was set back.
+        # For the first row, or after the clock was set back, forget all slots and start again with the slot `last`.
         if self._first < 0 or last < self._last:
             self._first = last
             self._last = last - 1
         if last == self._last:
             self._merge(row)
+        # Overwrite every slot after the newest one, but go round the ring at most once. For example, if the newest slot
+        # is 10 and the measurement covers 13 to 14, then 11 and 12 are emptied, and 13 and 14 both get the values.
         for slot in range(max(self._last, last - self._length) + 1, last + 1):
             self._last = slot
             self._counts = [0] * self._width

@@ -60,6 +60,8 @@ class CommandActions:
 
 
 def _arguments(action: Action, state: ClusterState) -> list[str]:
+    """Return the arguments of the `curve` command that carries out an action."""
+    # The command needs a volume's path instead of the name of its PVC. Any other target is used as it is.
     target = operand(next((volume.path for volume in state.volumes if volume.name == action.target), action.target))
     numbers = action.numbers
     match action.kind:
@@ -78,6 +80,7 @@ def _arguments(action: Action, state: ClusterState) -> list[str]:
             return ["backup", "create", target, "--name", action.name, "--no-wait"]
         case ActionKind.RESTORE:
             path = f"{target.rpartition('/')[0]}/{action.name}"
+            # A snapshot is given as /PATH@NAME, and a backup by its ID.
             if action.source.startswith("/"):
                 return ["volume", "clone", action.source, path]
             return ["backup", "restore", operand(action.source), path, "--no-wait"]

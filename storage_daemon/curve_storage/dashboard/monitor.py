@@ -28,6 +28,7 @@ UNWATCHED_INTERVAL_SECONDS = 60.0
 WATCHED_FOR_SECONDS = 30.0
 """Seconds after a user's request for which the dashboard counts as watched."""
 RESUME_WAIT_SECONDS = 3.0
+"""Seconds for which the first request after a pause waits for fresh data, before it is answered from the old."""
 COLLECT_TIMEOUT_SECONDS = 30.0
 MAX_ACTIVITY = 1000
 CHARTED = ("read_iops", "write_iops", "read_bytes", "write_bytes", "p50", "p99")
@@ -40,9 +41,16 @@ class Monitor:
     """Collects the cluster's state periodically, and keeps the latest two states and the findings and charts.
 
     Attributes:
-        shown: The latest state. While no MDS answers, it has the lists and the time of the last answer.
+        attempted: Set once the first collection has ended, whether or not it succeeded.
+        state: The latest state as it was collected. Its `time` is 0 until there is one, and its `status` is None if no
+            MDS answered.
+        before: The state before that, if any. The `rates` are measured between the two.
+        shown: The state that pages display. It is `state`, except that while no MDS answers, it keeps the lists and the
+            time of the last answer, so that the pages do not become empty.
         outage: Why `shown` is not current, or "".
         causes: The `findings`, grouped by root cause.
+        used_history: The used capacity over time. `total_history` has the cluster's load, and `claim_histories` that of
+            each PVC.
     """
 
     def __init__(self, collect: Callable[[], Awaitable[ClusterState]]) -> None:
@@ -88,7 +96,8 @@ class Monitor:
         cpu_before = time.process_time()
         await self.refresh()
         with idle():
-            # A large cluster is read less often, so that at least half of the time remains for requests.
+            # Sleep for the rest of the interval, but at least for the CPU time that the refresh took. A large cluster
+            # is thus read less often, and at least half of the time remains for requests.
             await asyncio.sleep(max(started + INTERVAL_SECONDS - time.monotonic(), time.process_time() - cpu_before))
             if not self._is_watched():
                 self._viewed.clear()
@@ -137,6 +146,7 @@ class Monitor:
         self._is_paused = False
         self._protection = None
         self.attempted.set()
+        # Wake the tasks that are waiting now. Later ones wait for the next refresh.
         self._updated.set()
         self._updated.clear()
 
@@ -156,6 +166,7 @@ class Monitor:
 
     async def _record_claims(self, state: ClusterState, rates: Rates) -> None:
         start = state.time - rates.seconds
+        # Only a complete list of volumes proves that a PVC is gone. Histories must survive an outage of the MDS.
         if state.status and "volumes" not in state.unknown:
             for name in self.claim_histories.keys() - {volume.name for volume in state.volumes}:
                 del self.claim_histories[name]

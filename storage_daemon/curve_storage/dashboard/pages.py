@@ -1,4 +1,12 @@
-"""The data of each page, which a template of the same name renders and the API returns as JSON."""
+"""The data of each page, which a template of the same name renders and the API returns as JSON.
+
+Each page is built from a `View`, which has only what the user may see, and from the query parameters of the URL.
+`view.cluster` is None for a tenant, who sees only the PVCs of some namespaces. `view.outage` says why the data is not
+current, and is otherwise empty.
+
+A *claim* is a PVC, or a volume without one. Both are described by a `Volume`, whose `path` is empty while the PVC is
+unbound, and whose `id` is 0 unless it is a block volume.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +53,10 @@ class Page:
     def load(self, view: View, query: Query) -> Data:
         if self.needs_cluster:
             view.require_cluster()
+        # No collection has succeeded yet.
         if not view.state.time:
             raise Unavailable(view.outage, todo="The dashboard keeps trying")
+        # Every page names the parts of the state that could not be read. Having no backup target is not such a failure.
         gaps = view.state.unknown | view.kubernetes.unknown
         unknown = {part: reason for part, reason in gaps.items() if reason != NO_BACKUP_STORE}
         return {
@@ -139,6 +149,7 @@ def _is_changeable(volume: Volume) -> bool:
 def _overview(view: View, query: Query) -> Data:
     state = view.state
     rows = _list_claims(view, state.volumes)
+    # The causes are sorted by importance. The first real problem is shown on its own, above the lists of the others.
     lead = next((each for each in view.causes if each.severity != INFO), None)
     others = [each for each in view.causes if each is not lead]
     data: Data = {

@@ -1,6 +1,12 @@
 """The dashboard's HTTP server, which serves every page as HTML, as JSON and as a stream of server-sent events.
 
 Handlers obtain data only from `_Handlers._authorize`, which restricts it to the scope of the user.
+
+A request carries either a bearer token or the cookie of a session, which stands for the token that was entered at
+sign-in. Every POST request after sign-in must also contain the user's CSRF token.
+
+Anyone can connect, and tenants share the server, so no client may be able to starve the others. Connections are counted
+for each address, or for each tenant once the user is known, and pages are rendered for the tenants in turn.
 """
 
 from __future__ import annotations
@@ -114,6 +120,7 @@ async def _report_health(_request: web.Request) -> web.Response:
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(_HEADERS)
     response.headers["Cache-Control"] = "no-cache" if request.path.startswith("/static/") else "no-store"
+    # aiohttp would answer pipelined requests without yielding to the event loop, so a connection serves only one.
     response.force_close()
     response.headers["Connection"] = "close"
 
@@ -171,10 +178,12 @@ class _Handlers:
     # ---- Access
 
     async def _identify(self, request: web.Request) -> Viewer:
+        """Authenticate a request, check its CSRF token if it is a POST, and store the user in `request[_VIEWER]`."""
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             token = self._sessions.find_token(request.cookies.get(_cookie_name(request), ""))
         viewer = request[_VIEWER] = await self._sessions.identify(token, self._monitor.namespaces, request.remote or "")
+        # Count the connection for the tenant instead of its address, which all users behind a proxy share.
         for listener in request.app[_LISTENERS]:
             listener.assign(request.transport, f"user {viewer.user.tenant}")
         if request.method == "POST":
@@ -185,6 +194,7 @@ class _Handlers:
 
     async def _authorize(self, request: web.Request) -> View:
         """Return the data that the sender of a request may see."""
+        # Wait for the first collection, because access is checked for the namespaces that it finds.
         await self._monitor.attempted.wait()
         viewer = await self._identify(request)
         await self._monitor.note_viewer()
@@ -198,6 +208,7 @@ class _Handlers:
         try:
             if request.method == "POST" and request.headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
                 raise errors.PermissionDenied("the form was sent by another site")
+            # Authenticate even for an unknown address, so that it gets the normal error page or leads to the sign-in.
             if isinstance(request.match_info.http_exception, web.HTTPNotFound):
                 await self._identify(request)
                 raise errors.NotFound("there is no page at this address")
@@ -206,6 +217,8 @@ class _Handlers:
             status = _status_of(error)
             if request.path.startswith(("/api/", "/events/")):
                 return web.json_response({"code": error.code, "message": str(error)}, status=status)
+            # A known user gets the error page. A browser that is not signed in is redirected to the sign-in page, while
+            # a failed sign-in or a rejected bearer token gets that page with the error and its status.
             if _VIEWER in request:
                 return self._respond(request, "error", status, error=error)
             if status == 401 and request.path != "/login" and "Authorization" not in request.headers:
@@ -263,11 +276,13 @@ class _Handlers:
         return web.json_response(body=msgspec.json.encode(page.load(await self._authorize(request), request.query)))
 
     async def stream_page(self, page: Page, request: web.Request) -> web.StreamResponse:
-        # Errors are raised before the stream begins, while they can still be an HTTP status. Data may yet arrive.
+        # Load the page once before the stream begins, while an error can still become an HTTP status. Unavailable is
+        # ignored, because a later collection may provide the data.
         with suppress(errors.Unavailable):
             page.load(await self._authorize(request), request.query)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         await response.prepare(request)
+        # The updates run in `_tasks`, so that `stop` can cancel them.
         await self._tasks.spawn(self._send_updates(page, request, response))
         return response
 
@@ -302,7 +317,11 @@ class _Handlers:
     # ---- Actions
 
     async def act(self, request: web.Request) -> web.Response:
-        """Show the form of an action, then its confirmation, and carry it out once it is confirmed."""
+        """Show the form of an action, then its confirmation, and carry it out once it is confirmed.
+
+        A GET request returns the form, or the confirmation if the action has no input fields. Submitting the form
+        returns the confirmation, which shows the equivalent command. Only a POST request with `confirmed` runs it.
+        """
         view = await self._authorize(request)
         runner = self._backend.actions
         kind = request.match_info["kind"]

@@ -14,6 +14,7 @@ from curve_storage.dashboard.backend import Access, Scope, User
 from curve_storage.errors import Unauthenticated
 
 RECHECK_SECONDS = 30.0
+"""Seconds for which the check of a token is reused, and thus for which revoked access can remain in effect."""
 SESSION_SECONDS = 12 * 3600.0
 MAX_SESSIONS_PER_USER = 32
 MAX_WAITING_REQUESTS = 256
@@ -69,6 +70,7 @@ class Sessions:
         self._sessions = {key: session for key, session in self._sessions.items() if session.expires > now}
         own = [key for key, session in self._sessions.items() if session.user.name == user.name]
         if len(own) >= MAX_SESSIONS_PER_USER:
+            # The dictionary is in the order of creation, so this is the user's oldest session.
             self.close(own[0])
         session_id = secrets.token_urlsafe(32)
         self._sessions[session_id] = _Session(token, user, now + SESSION_SECONDS)
@@ -89,7 +91,8 @@ class Sessions:
         # The cache is asked again after each wait, because another request may have checked the token meanwhile.
         if viewer := self._find_checked(token, namespaces):
             return viewer
-        # Behind an Ingress, users who have signed in share their address with everyone else.
+        # A user who has signed in gets a queue of their own. Behind an Ingress all clients have the same address, so
+        # anyone could otherwise delay that user with invalid tokens.
         known = next((each.user for each in self._sessions.values() if each.token == token), None)
         async with self._authentications.turn(known or address):
             if viewer := self._find_checked(token, namespaces):

@@ -1,6 +1,8 @@
 """The data that one user may see. This is the only place that separates tenants.
 
-A tenant's view is built by copying what is allowed, so a new field of the state is hidden until it is added here.
+A *tenant* is a user who may see only the PVCs of some namespaces. A tenant's view is built by copying what is allowed,
+so a new field of the state is hidden until it is added here. Error messages are replaced with a fixed text, because
+they can name things that the tenant may not see.
 """
 
 from __future__ import annotations
@@ -82,6 +84,7 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
             get_protection=monitor.get_protection,
             cluster=monitor,
         )
+    # The empty namespace marks what belongs to the cluster as a whole, so no tenant may have it.
     namespaces = scope.namespaces - {""}
     state = _restrict_state(monitor.shown, namespaces)
     names = {volume.name for volume in state.volumes}
@@ -112,7 +115,8 @@ def _hide_error(record: _Failing) -> _Failing:
 
 def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterState:
     """Return a state with only the volumes, snapshots, backups and events of a tenant's namespaces."""
-    # Loads and findings are found by name, and NAMESPACE/CLAIM can equal someone else's FILESYSTEM/DIRECTORY.
+    # A PVC is named NAMESPACE/CLAIM, which can equal the FILESYSTEM/DIRECTORY of someone else's quota directory. Loads
+    # and findings are looked up by name, so such a PVC is hidden too, rather than shown with the other's data.
     hidden = {volume.name for volume in state.volumes if not volume.belongs_to(namespaces)}
     volumes = [volume for volume in state.volumes if volume.name not in hidden]
     paths = {volume.path for volume in volumes if volume.path}
@@ -120,6 +124,7 @@ def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterS
     ids = {volume.id for volume in volumes}
     kubernetes = state.kubernetes or Kubernetes()
     volume_snapshots = [snapshot for snapshot in kubernetes.snapshots if snapshot.namespace in namespaces]
+    # A backup is visible if it belongs to the series of a visible volume, or to one of the tenant's VolumeSnapshots.
     backup_names = {snapshot.backup_name for snapshot in volume_snapshots}
     return ClusterState(
         time=state.time,

@@ -1,4 +1,15 @@
-"""Join what the MDS, the metrics and Kubernetes say about the volumes into one state."""
+"""Join what the MDS, the metrics and Kubernetes say about the volumes into one state.
+
+No source knows everything, and any of them may be unreadable, which `unknown` records by the name of the missing part.
+
+- The MDS lists the block volumes and the file systems. Without it, the metrics still show those that are in use.
+- The *scrapes*, which are the metrics of each daemon, provide the quota directories and the used space.
+- Kubernetes lists the PVCs (*claims*) and their pods. Volumes and metrics also carry *labels* that name their claim,
+  but that name is kept only if the claims cannot be listed.
+
+A volume's *placement* is a bitmap in which bit i is set if it depends on `state.replica_sets[i]`. A *replica set*
+stands for all copysets that have the same disks and the same health.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +48,8 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
     created = {volume.id: volume.created for volume in volumes}
     volumes += _list_file_volumes(state)
     if kubernetes and "claims" not in kubernetes.unknown:
-        # Labels outlive their claim, and its name may belong to someone else by now.
+        # Discard the names from the labels, so that `_join_claims` sets only those of existing claims. Labels outlive
+        # their claim, and its name may belong to someone else by now.
         volumes = [replace(volume, namespace="", claim="") for volume in volumes]
     if kubernetes:
         volumes = list(_join_claims(volumes, kubernetes))
@@ -50,7 +62,11 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
 
 
 def _locate_disks(state: ClusterState, nodes: set[str]) -> list[Disk]:
-    """Return the disks with the nodes of their pods, because a disk on a PVC registers as a server of its own."""
+    """Return the disks, each with the name of the Kubernetes node on which its daemon runs.
+
+    A disk on a PVC registers with the MDS under a server name of its own, which is not among the `nodes`. Its node is
+    that of the scraped pod with the same host address.
+    """
     targets = (each.target for each in state.scrapes if each.target.component in ("chunkserver", "metaserver"))
     by_host = {target.address.rpartition(":")[0]: target.node for target in targets}
     return [
@@ -60,7 +76,7 @@ def _locate_disks(state: ClusterState, nodes: set[str]) -> list[Disk]:
 
 
 def _set_backup_series(state: ClusterState, created: Mapping[int, float]) -> None:
-    """Set the series of each volume, by which its backups are recognized.
+    """Set the *series* of each volume, which is the hash of its identity that all of its backups carry.
 
     `created` has the creation times of the block volumes by ID, because `_join_claims` has replaced them with those of
     the claims.
@@ -98,9 +114,10 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
     stores = [volume for volume in state.volumes if volume.store]
     locations = {each.name: set(each.stores) for each in state.filesystems}
     for each in state.filesystems:
-        # A placement is a bitmap. That of a file system also includes the volumes of its stores.
+        # A file system depends on the copysets of its metadata, and on those of the volumes that hold its objects.
         bits = int.from_bytes(each.placement, "little")
-        # A store's volume is labeled FILESYSTEM[.NUMBER], and other file systems may use the same store.
+        # Such a volume is labeled FILESYSTEM[.NUMBER] after the file system that it was made for. Others may use the
+        # same store, so it counts for every file system that shares a store location with that one.
         for store in stores:
             if not locations[each.name].isdisjoint(locations.get(store.store.partition(".")[0], ())):
                 bits |= int.from_bytes(store.placement, "little")
@@ -113,6 +130,8 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
         path = f"{series.labels['filesystem']}/"
         root = found.setdefault(path, Volume(path=path, kind=FILE, shared=True))
         root.nodes = sorted({*root.nodes, scrape.target.node})
+    # A quota directory appears in the first metric through its I/O, and in the second through the maintenance worker's
+    # report of its usage. The second comes last, because it replaces the entry with one that also has the sizes.
     for metric in ("curve_fs_claim_bytes_total", "curve_fs_claim_used_bytes"):
         for _, series, value in state.select(metric):
             if parent := found.get(f"{series.labels['filesystem']}/"):
@@ -136,13 +155,15 @@ def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volu
     claimed = set()
     for claim in kubernetes.claims:
         pods = pods_by_claim.get(claim.key, [])
-        # The path in a PersistentVolume is outdated after the volume has been renamed.
+        # Prefer the label, because the path in a PersistentVolume is outdated after the volume has been renamed.
         volume = by_label.get(claim.persistent_volume) or by_path.get(claim.path)
         if volume is None:
+            # The claim is unbound, or no source has listed its volume. A directory gets its file system's placement.
             volume = Volume(path=claim.path)
             volume.kind = FILE if volume.filesystem or claim.storage_class in file_classes else BLOCK
             volume.placement = by_path.get(f"{volume.filesystem}/", volume).placement
         claimed.add(volume.path)
+        # A directory has inherited all nodes that mount its file system. Its pods tell on which it is really in use.
         is_mounted_by_pods = volume.kind == FILE and "pods" not in kubernetes.unknown
         yield replace(
             volume,

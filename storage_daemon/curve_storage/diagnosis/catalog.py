@@ -1,4 +1,9 @@
-"""The kinds of findings, which are listed in `catalog.yaml`, and what a tenant may see of them."""
+"""The kinds of findings, which are listed in `catalog.yaml`, and what a tenant may see of them.
+
+A finding's `code` names its kind, and its `subject` the object that it is about, such as "disk/3". The catalog has the
+fixed texts of each kind, and the rule that reports a finding adds the `evidence` and the affected PVCs (`claims`).
+A *tenant* is a user who may see only the PVCs of some namespaces.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
 
     Attributes:
         headline: The summary with a `{}` for the name of one object, and optionally its form for several.
-        scope: See `Finding.scope`.
+        scope: "claim" for a problem of a single PVC, which is usually for its owner to resolve, or "cluster".
         explains: The kinds of findings that it can cause.
         detail: What the documentation adds to the summary. `docs/generate.py` fills in its `{placeholders}`.
         remedy: What to do. It may contain Markdown links, which only the documentation shows.
@@ -30,7 +35,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
         runbook: A page of the documentation, or the name of the alert whose runbook applies.
         effect: What it does to the affected claims. A "symptom" shows that a claim is stuck, but not why. "may_block"
             explains a symptom, and otherwise only degrades a claim.
-        link: The link of an explanation's chain that it concerns.
+        link: The component that it concerns among those that a PVC needs, such as "attachment" (see `explain`).
         own: Whether the evidence is only about the affected claim, so that its tenant may see it.
     """
 

@@ -2,6 +2,15 @@
 
 The catalog says which kinds of findings each kind `explains`. A finding becomes an effect of another only if they are
 also about the same place or the same claims, so two independent faults remain two findings.
+
+A finding's `code` is its kind, its `places` are paths such as "node/a/mds" that say where the fault is, and its
+`claims` are the PVCs that it affects. An *incident* is a root cause with everything that it explains, directly or
+through one of its effects. Findings are visited with causes before their effects, and each one is handled in the first
+way that fits:
+
+1. It joins an incident that explains it.
+2. If it is about a single claim (its scope is CLAIM), it stays a finding of its own.
+3. It becomes the root cause of an incident, together with all other unexplained findings of its kind.
 """
 
 from __future__ import annotations
@@ -25,7 +34,7 @@ def fold(findings: Iterable[Finding]) -> list[Finding]:
     The most important comes first. Findings of the same kind are combined, so those that a tenant may not see must be
     removed beforehand.
     """
-    # An incident collects the findings of one kind and their effects. Unexplained ones of single claims stay apart.
+    # The incidents are keyed by the code of their root cause.
     incidents: dict[str, _Incident] = {}
     single: list[Finding] = []
     for finding in sorted(findings, key=lambda each: _causal_order()[each.code]):
@@ -35,7 +44,9 @@ def fold(findings: Iterable[Finding]) -> list[Finding]:
             single.append(finding)
         else:
             incidents.setdefault(finding.code, _Incident()).add(finding)
-    # The catalog follows the life of a claim, so reversing it puts a claim in use before one that was never bound.
+    # These sorts decide only the ties in `prioritize`. Stuck claims come first. The catalog follows the life of a claim
+    # from provisioning to use, so the reverse of its order (`rank`) puts a claim in use before one that was never
+    # bound.
     single.sort(key=lambda each: (entries()[each.code].effect != "stuck", -rank(each)))
     return prioritize([*sorted((each.summarize() for each in incidents.values()), key=rank), *single])
 
@@ -82,7 +93,8 @@ class _Group:
         """Return whether a finding lies within this group's places or, if either has none, within its claims."""
         if finding.places and self.places:
             return all(any(_overlap(place, own) for own in self.places) for place in finding.places)
-        # A kind that has no effect on the I/O of claims does not list them.
+        # A kind that has no effect on the I/O of claims does not list them. There is then nothing to compare, and the
+        # catalog's statement that it explains the finding is enough.
         return entries()[self.findings[0].code].effect == "none" or self.claims.issuperset(finding.claims)
 
     def combine(self) -> Finding:

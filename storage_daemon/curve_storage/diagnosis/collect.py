@@ -138,6 +138,8 @@ async def _list_entries(mds: MdsClient) -> pb.ListDirectoryReply:
 async def _read_backups(
     mds: MdsClient, tls: TlsFiles | None, state: ClusterState, previous: ClusterState | None
 ) -> None:
+    """Read the backups and standby copies into `state`, or reuse the `previous` ones if they are recent enough."""
+    # A negative age means that the clock was set back, so the age is not known.
     if previous and 0 <= state.time - previous.backups_time < _BACKUPS_INTERVAL_SECONDS:
         state.backups = previous.backups
         state.backups_time = previous.backups_time
@@ -153,6 +155,7 @@ async def _read_backups(
     ask = partial(_ask, state, peer=_BACKUP_SERVICE)
     latest = await ask("backups", client.rpc.ListLatest(pb.Empty()), backups_pb2.ListLatestReply())
     state.backups = [convert.backup(each) async for each in cooperatively(latest.backups)]
+    # The same service lists the replications. If the backups are unknown, the standby copies count as unknown too.
     if "backups" not in state.unknown:
         call = client.replications.List(pb.Empty())
         listed = await ask("standby_copies", call, replications_pb2.ListReplicationsReply())

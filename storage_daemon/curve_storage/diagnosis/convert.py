@@ -168,7 +168,8 @@ def standby_copies(item: replications_pb2.Replication) -> list[model.StandbyCopy
     return [
         model.StandbyCopy(
             volume_id=each.volume_id,
-            # A volume that has joined the replication since the last point is not part of it.
+            # `last_point` is the latest instant whose data the standby site has. A volume that has joined the
+            # replication since then is not part of it, and has no snapshot number (`sn`) yet.
             taken=item.last_point.taken_ms / 1000 if each.sn else 0.0,
             age=item.age_seconds,
             interval=item.interval_seconds,

@@ -2,6 +2,16 @@
 
 The result has a verdict, the findings that cause it, and the *chain*: the components that the claim needs, in order.
 Each component is a *link* with a health of its own.
+
+A *claim* is a PVC. The catalog of findings (`entries`) states for each kind the link that it concerns, and its *effect*
+on a claim, from which `_judge` derives a verdict. The worst verdict of any finding is that of the claim.
+
+    stuck      The claim cannot be used.
+    symptom    The claim is visibly stuck, but the finding does not say why.
+    may_block  The finding blocks only some claims. It counts as the cause if there is a symptom, and else as degraded.
+    slow       The claim is slow, provided that its measured latency confirms this. Otherwise it is degraded.
+    degraded   The claim works, but something on which it depends is impaired.
+    none       The finding is left out.
 """
 
 from __future__ import annotations
@@ -47,6 +57,7 @@ def explain(
         Unavailable: The claim was not found, but the list of claims is incomplete.
     """
     volume = _find_volume(state, name, namespaces)
+    # Without an earlier state, comparing the state with itself yields no rates, and therefore no latency.
     rates = rates or measure(before or state, state)
     layers = divide_latency(state, before or state, volume, rates)
     found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
@@ -56,7 +67,8 @@ def explain(
         if volume.name in each.claims and entries()[each.code].effect != "none"
     )
     verdicts = _judge({cause.code for cause in causes}, sum(layers.values()))
-    # A high latency is only an observation, which any other cause may explain.
+    # Sort by verdict and then in the catalog's order. A high latency comes last, because it is only an observation,
+    # which any other cause may explain.
     causes.sort(key=lambda cause: (cause.code == "high_latency", _VERDICTS.index(verdicts[cause.code]), rank(cause)))
     links = {link.name: link for link in _list_links(state, volume)}
     # Go backwards, so that the most important cause of a link is stored last.
@@ -88,6 +100,7 @@ def _find_volume(state: ClusterState, name: str, namespaces: Collection[str] | N
     by_name = {volume.path: volume for volume in visible if volume.path} | {volume.name: volume for volume in visible}
     if volume := by_name.get(name) or by_name.get(f"{name}/"):
         return volume
+    # A tenant always gets NotFound, because the reason for an incomplete list is not for tenants to see.
     gap = find_listing_gap(state)
     if gap and namespaces is None:
         raise Unavailable(f"cannot find out whether {name} exists: {gap}")
@@ -106,7 +119,8 @@ def _judge(codes: set[str], latency: float) -> dict[str, str]:
         "degraded": "degraded",
     }
     result = {code: verdicts[entries()[code].effect] for code in codes}
-    # Requests that are delayed for long enough count as stalled, although they complete.
+    # A volume is reported as stalled whenever requests wait for long enough. If a measured latency shows that they do
+    # complete, and another finding explains the delay, the claim is not stuck.
     if "volume_stalled" in codes and latency and not codes.isdisjoint(("throttled", "disk_slow", "noisy_neighbor")):
         result["volume_stalled"] = "degraded"
     return result
@@ -145,7 +159,8 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     yield replace(redundancy, state="degraded") if is_reduced else redundancy
     if disks := {disk.id for disk in state.disks_of(volume)}:
         yield link("disks", f"{len(disks)} are in use", is_known=disks <= set(disk_ids(state).values()))
-    # Only the maintenance worker reports whether a quota is used up.
+    # Only the maintenance worker reports whether a quota is used up. If a quota directory has no usage, and the
+    # worker's metric for its file system is missing too, a full quota cannot be ruled out.
     is_unmeasured = volume.filesystem and not volume.path.endswith("/") and volume.used is None
     if is_unmeasured and not state.values("curve_fs_data_bytes", filesystem=volume.filesystem):
         yield link("space", "", is_known=False)
@@ -156,6 +171,7 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
 
 
 def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:
+    """Return the nodes whose metrics report the condition of the volume's data process."""
     if volume.kind == BLOCK:
         metric = "curve_volume_condition"
         label = "volume"

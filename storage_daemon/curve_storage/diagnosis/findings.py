@@ -31,6 +31,8 @@ def derive_findings(
         *check_metrics(state, before or state),
         *_check_completeness(state),
     ]
+    # A network partition is inferred from stalled I/O that nothing else explains, so this rule needs the others'
+    # results.
     found += check_network(state, before or state, tuple(found))
     if state.kubernetes:
         found += check_kubernetes(state, state.kubernetes)
@@ -53,7 +55,9 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
 
 
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:
-    # An unreachable MDS and a failing backup target have their own findings, and backups are optional.
+    """Yield findings on the parts of the state, and on the daemons' metrics, that could not be read."""
+    # `unknown` maps each missing part to a reason, and `reported` has the reasons that need no finding here. An
+    # unreachable MDS and a failing backup target have their own findings, and backups are optional.
     reported = {state.unknown.get("status"), NO_BACKUP_STORE}
     if (store_up := state.values("curve_snapshotclone_store_up")) and not any(store_up):
         reported.add(state.unknown.get("backups"))

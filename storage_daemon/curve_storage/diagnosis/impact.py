@@ -1,4 +1,9 @@
-"""Predict what the loss or the drain of a node or disk would do to the claims."""
+"""Predict what the loss or the drain of a node or disk would do to the claims (PVCs).
+
+The prediction has two parts: which claims would lose their quorum or a replica, and whether the other disks could take
+the lost replicas. Both use *replica sets*, each of which stands for a number of `copysets` that have the same `disks`,
+of which the same ones are `healthy`, and that must span a given number of `zones`.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
     for part in ("disks", "replica_sets", "volumes", "filesystems"):
         if part in state.unknown:
             raise Unavailable(f"cannot assess the impact of {target}: {state.unknown[part]}")
+    # A newly elected MDS does not know yet which replicas are healthy.
     if state.replica_doubt:
         raise Unavailable(f"cannot assess the impact of {target}: {state.replica_doubt}")
     lost = {disk.id: disk for disk in state.disks if name == (disk.node if kind == "node" else str(disk.id))}
@@ -72,6 +78,7 @@ def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
                 chosen = max(eligible, key=lambda disk: free[disk.id])
                 free[chosen.id] -= source.used // max(source.copysets, 1)
                 members.append(chosen)
+    # Replicas were placed even where they did not fit, so the negative balances add up to the missing space.
     missing = -sum(min(space, 0) for space in free.values())
     return f"the disks in suitable zones lack {format_size(missing)}" if missing else ""
 
@@ -81,5 +88,7 @@ def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: Rep
     if (disk.kind, disk.pool) != (source.kind, source.pool) or disk in members:
         return False
     zones = {member.zone for member in members}
-    # A zone may be used twice only if the copyset lacks more replicas than zones.
+    # A zone may be used twice only if the replicas that are still to be placed outnumber the zones that are still
+    # missing. With three replicas and two members in different zones, that is so if two zones are required (0 < 1), but
+    # not if three are (1 < 1).
     return disk.zone not in zones or replica_set.zones - len(zones) < len(replica_set.disks) - len(members)

@@ -1,6 +1,11 @@
 """Divide the latency of a claim by layer, and find what makes it slow.
 
+A *claim* is a PVC, and a *layer* is a stage in which its requests spend time, such as "throttle" or "disk sync".
 Requests are not traced. The layers below the node are estimated from the means of the disks that hold the claim.
+
+Several calculations use the fact that the seconds spent in a stage per second equal the average number of requests in
+it (Little's law). Dividing that by the requests per second gives the seconds per request. For example, if 2 requests
+are waiting for the I/O limit on average (`throttled`) at 100 IOPS, each request waits for 20 ms.
 """
 
 from __future__ import annotations
@@ -19,8 +24,11 @@ NOTICEABLE_SECONDS: Final = 0.01
 _HIGH_SECONDS: Final = 0.1
 """The mean latency that is reported even if nothing else is wrong."""
 _THROTTLED_FRACTION: Final = 0.25
+"""A claim counts as throttled if more than this fraction of its latency is spent waiting for its I/O limit."""
 _NOISY_QUEUE_DEPTH: Final = 4
+"""A noisy neighbor has at least this many requests in progress, not counting those that wait for its own limit."""
 _NOISY_FACTOR: Final = 5
+"""A noisy neighbor also does at least this many times the I/O of the slow claim, as measured by `_cost`."""
 _BYTES_PER_REQUEST: Final = 64 * KiB
 """When workloads are compared, transferring this much counts like one more request."""
 
@@ -32,6 +40,7 @@ def divide_latency(state: ClusterState, before: ClusterState, volume: Volume, ra
         return {}
     if volume.kind == BLOCK:
         estimates = {"throttle": load.throttled / load.iops, **_estimate_disks(state, before, volume, rates)}
+        # `rest` names the layer for the remaining time. Without estimates for the disks, that includes their time too.
         rest = "node and network" if len(estimates) > 1 else "not measured"
     else:
         estimates = {"object store": _estimate_store(state, before, volume, rates)}
@@ -60,10 +69,11 @@ def _estimate_disks(state: ClusterState, before: ClusterState, volume: Volume, r
     disk_loads = [rates.disks[disk] for disk in disks]
     all_reads = sum(each.read_iops for each in disk_loads) or 1
     all_writes = sum(each.write_iops for each in disk_loads) or 1
-    # The volume gets its share of that time, which is then divided among its requests.
+    # The volume is charged for that time in proportion to its part of the disks' reads or writes, and the charge is
+    # spread over all of its requests. Multiplying a share by a busy time thus gives seconds per request.
     read_share = load.read_iops / all_reads / load.iops
     write_share = load.write_iops / all_writes / load.iops
-    # Each write waits for one sync.
+    # Each write waits for one sync of the write-ahead log. The rest of the time of writes is replication and queueing.
     syncing = min(sum(each.write_iops * (each.sync_latency or 0) for each in disk_loads), busy["write"])
     return {
         "disk sync": write_share * syncing,
@@ -127,7 +137,7 @@ def _find_noisy_neighbors(state: ClusterState, volume: Volume, rates: Rates) -> 
     """Return the claims that share disks with a volume, keep them busy and do far more I/O, the heaviest first."""
     disks = {disk.id for disk in state.disks_of(volume)}
     sharing = set(state.volumes_on(lambda each: not disks.isdisjoint(each.disks)))
-    # The load of a whole file system includes that of its directories.
+    # A quota directory's own file system is not a neighbor, because its load includes that of the directory.
     sharing -= {each.name for each in state.volumes if each.path == f"{volume.filesystem}/"}
     threshold = _NOISY_FACTOR * _cost(rates.claims[volume.name])
     noisy = [

@@ -2,6 +2,17 @@
 
 Only a backup or a copy at a standby site protects a claim, because a snapshot is stored on the same disks. All times
 are those of the data, not of the objects that describe it.
+
+A *claim* is a PVC. It gets the first of these verdicts that applies:
+
+- UNKNOWN if something that the verdict depends on could not be read. Such a part of the state is called a *gap*.
+- UNPROTECTED if it has neither a usable backup nor a complete copy at a standby site.
+- AT_RISK if it has one, but its backups or its replication have a problem, such as a failure or too great an age.
+- PROTECTED otherwise.
+
+Backups are known from two sources. The backup target (the *store*) lists those that exist, each with the *series* that
+identifies its volume. Only they count as protection. A VolumeSnapshot of a backup class is a *request* for one, which
+also reveals attempts that are pending, or that failed before they reached the store.
 """
 
 from __future__ import annotations
@@ -123,7 +134,8 @@ def list_restore_points(state: ClusterState, volume: Volume) -> list[RestorePoin
     """Return the VolumeSnapshots of a claim, or else a volume's snapshots and latest backups, newest first."""
     if volume.claim and state.kubernetes:
         key = volume.namespace, volume.claim
-        # The series is not compared, because a VolumeSnapshot may hold the volume of an earlier claim.
+        # Damaged backups are matched by name and not by series, because a VolumeSnapshot may be that of an earlier
+        # claim with the same name, whose volume had another series.
         damaged = {each.name for each in state.backups if each.damaged}
         points = [
             _to_point(each, volume, is_damaged=each.backup_name in damaged)
@@ -145,6 +157,7 @@ def list_restore_points(state: ClusterState, volume: Volume) -> list[RestorePoin
 
 
 def _to_point(snapshot: VolumeSnapshot, volume: Volume, *, is_damaged: bool = False) -> RestorePoint:
+    # Kubernetes shows WAITING_FOR_SET as an error, but the snapshot merely waits for others that are taken with it.
     error = "" if snapshot.ready or WAITING_FOR_SET in snapshot.error else snapshot.error
     if is_damaged:
         error = "a verification has found damage"
@@ -198,6 +211,7 @@ class _Facts:
     def assess(self, volume: Volume) -> Protection:
         """Return the verdict on one volume."""
         points = [_to_point(each, volume) for each in self._volume_snapshots[volume.namespace, volume.claim]]
+        # The VolumeSnapshots of an earlier claim with the same name do not have this claim's data.
         points = [each for each in points if not each.is_inherited]
         requests = [each for each in points if each.kind == BACKUP]
         backups = self._backups[volume.backup_series]
@@ -214,7 +228,9 @@ class _Facts:
             no_backup = "it has no backup" if self._has_store else "the cluster has no backup target"
             problem = problem or _Problem(no_backup)
 
-        # Whatever could not be read is reported as unknown, never as missing.
+        # Whatever could not be read is reported as unknown, never as missing. `is_blind` means that the volume's
+        # backups cannot be looked up: the state is old, they were not listed, or its series is not known. The newest
+        # ready request then provides a last known time.
         is_blind = self._is_stale or "backups" in self._gaps or (self._has_store and not volume.backup_series)
         if is_blind or _has_only_unreadable(backups):
             ready = [each.time for each in requests if each.state == "ready"]
@@ -255,6 +271,7 @@ class _Facts:
         newest = max(times + [each.created for each in self._snapshots[volume.path]], default=None)
         # The MDS does not know the snapshots of shared files, so only their VolumeSnapshots reveal them.
         is_complete = bool(self._state.kubernetes) if volume.kind == FILE else "snapshots" not in self._gaps
+        # A VolumeSnapshot without a kind, whose class is missing, may be a snapshot too.
         is_complete &= "volume_snapshots" not in self._gaps and all(each.kind for each in points)
         if self._is_stale or (newest is None and not is_complete):
             return Latest("unknown", newest)
@@ -268,6 +285,7 @@ class _Facts:
         """Judge the backups in the store. `requests` are the VolumeSnapshots of backup classes."""
         usable = max((each for each in backups if each.is_usable), key=lambda each: each.created, default=None)
         time = usable.created if usable else None
+        # A usable backup supersedes all earlier requests, including those that failed.
         requests = [each for each in requests if time is None or each.time > time]
         running = _describe_next_backup(backups, requests)
         schedule = next((each for each in schedules if each.kind == BACKUP and not each.suspended), None)
@@ -303,7 +321,8 @@ def _find_failures(
     """Yield what has gone wrong since the newest usable backup."""
     for each in backups:
         is_later = usable is None or each.created > usable.created
-        # Backups share data, so older damage also concerns one that was neither made nor verified after its discovery.
+        # Backups share data, so damage in an older one may also affect `usable`. That is ruled out only if `usable` was
+        # made or verified after the damage was found.
         was_found_later = usable is not None and each.verified > max(usable.created, usable.verified)
         if each.damaged and (is_later or was_found_later):
             yield _Problem(
@@ -331,7 +350,7 @@ def _check_schedule(schedule: Schedule | None, now: float) -> Iterator[_Problem]
 def _check_age(age: float, schedule: Schedule | None) -> Iterator[_Problem]:
     """Yield a problem if the newest usable backup is too old. One that is in progress protects nothing yet."""
     if schedule and 0 < schedule.last_run < schedule.next_run:
-        # One period passes until the next run, whose upload may take another.
+        # The limit is two periods of the schedule: one passes until the next run, whose upload may take another.
         limit = 2 * (schedule.next_run - schedule.last_run) + _GRACE_SECONDS
         reason = f"its backup is older than two periods of the schedule {schedule.name}"
     else:

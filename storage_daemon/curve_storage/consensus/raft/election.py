@@ -1,4 +1,14 @@
-"""Leader election with pre-vote: the election timer, vote counting and voting (dissertation §3.4 and §9.6)."""
+"""Leader election with pre-vote: the election timer, vote counting and voting (Raft dissertation §3.4 and §9.6).
+
+A member whose timer expires first asks for *pre-votes*: would the others vote for it in the next term? Only if a quorum
+agrees does it raise its term and ask for votes, so a member that has been cut off cannot depose a working leader.
+
+After each message from the leader, a voter refuses both kinds of request for the duration of a *lease*, which lets the
+leader serve reads alone. A restart does not end a lease that the member has granted, and `config.former_lease` is the
+duration that was configured before it. Only a leadership transfer, which the leader itself requests, overrides a lease.
+
+`core.Raft` calls these methods and changes the member's role according to their results.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +46,7 @@ class Election:
         Votes count for the whole term, even during the next pre-vote, because members with slow disks reply late.
         """
         self.refused: set[int] = set()
+        """The members that refused the latest request for votes or pre-votes."""
         self.forced = 0
         """During a leadership transfer, its deadline in the old leader's nanoseconds; otherwise 0.
 
@@ -122,6 +133,8 @@ class Election:
             # This member's own vote is counted only once it is durable.
             self.granted = set()
         self.refused = set()
+        # During a membership change, a majority of the old voters (`outgoing`) is needed too. Each member is asked
+        # once.
         for member_id in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
             if member_id != out.member_id:
                 # In a vote request, `stamp` and `reject` mark a leadership transfer; see `Message`.
@@ -178,6 +191,8 @@ class Election:
         if out.changed or out.saving:
             return
         grant = message.term > out.term and not in_lease and self.may_vote(message)
+        # A grant names the term that it is for. A refusal has our own term, so that a candidate with an older one
+        # catches up.
         term = message.term if grant else out.term
         out.post(Message(PREVOTE_REPLY, out.group, out.member_id, message.src, term, reject=not grant))
 

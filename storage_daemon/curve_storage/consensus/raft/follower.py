@@ -9,6 +9,10 @@ For `lease` seconds after a message from the leader, a voter refuses all votes a
 reads safe. The only exception is a leadership transfer. TIMEOUT_NOW carries the stamp at which the leader will abort
 the transfer, and the resulting vote requests repeat it. A voter that has received a later stamp from the leader treats
 them like any other request.
+
+Replies are built by `Outbox.reply(request, kind, index, last, reject, hint)`. Unless an append is rejected, `index` is
+the acknowledged index, `min(verified, log.persisted)`, and `hint` is the duration of the lease that this member grants.
+`log.base` is the last entry that this member has discarded, and `log.persisted` the last one on its disk.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ class Follower:
         """When the last message from a leader arrived.
 
         After a restart this is the start time, because an earlier lease may still be running. It is later still if that
-        lease was longer than the current setting.
+        lease was longer than the current setting. In term 0 there has never been a leader, so it is infinitely long
+        ago.
         """
         self.force_from = self.contact + config.lease
         """The time from which this member may vote for a leadership transfer's target despite a leader lease.
@@ -60,7 +65,7 @@ class Follower:
         transfer.
         """
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
-        """The end of a lease from before a restart, if it was longer than the current setting."""
+        """The end of a lease from before a restart, if that (`config.former_lease`) was longer than `config.lease`."""
         self.leader_term = 0
         """The term of the leader that last sent a message."""
         self.leader_stamp = 0
@@ -162,6 +167,7 @@ class Follower:
                 log.extend(fresh)
         if end > self.verified:
             self.verified = end
+        # Entries after `verified` may be left over from an earlier leader, so they must not be committed.
         commit = min(message.commit, self.verified)
         if commit > log.commit:
             log.commit = commit
@@ -187,6 +193,8 @@ class Follower:
     def on_heartbeat(self, message: Message) -> None:
         """Advance the commit index and reply, setting `reject` if entries that the leader sent have not arrived."""
         log = self.log
+        # A heartbeat involves no comparison of the logs. That is safe because the leader limits its `commit` to what
+        # this member has acknowledged. Its `index` is the last entry sent to this member, or 0.
         commit = min(message.commit, log.last)
         if commit > log.commit:
             log.commit = commit

@@ -1,6 +1,12 @@
 """Hibernation suspends the timers and heartbeats of an idle group. It is an extension of standard Raft.
 
-When all members have the same log, the leader asks them to hibernate. It hibernates itself once all have agreed.
+When there have been no requests for a while and all members have the whole log, the leader sends HIBERNATE in place of
+each heartbeat. A follower that agrees stops its election timer at once. The leader stops only when all followers have
+agreed, because one that is still awake would take the silence for a failure.
+
+This module only exchanges the messages. `core.Raft` stops the timers, and wakes the member on any other message or on a
+client's request. The host also wakes it if the leader's process restarts or falls silent, so failures are still
+noticed.
 """
 
 from __future__ import annotations
@@ -27,6 +33,7 @@ class Hibernation:
         """The timestamp of the leader's latest request to hibernate. Only replies to that request count."""
 
     def request(self) -> None:
+        """Ask every follower to hibernate. An idle leader has applied its whole log, so `last` is committed."""
         log = self.log
         self._round = self.clock.stamp()
         for member_id in self.replication.progress:
@@ -34,6 +41,7 @@ class Hibernation:
 
     def record_reply(self, message: Message, progress: Progress) -> bool:
         """Record a member's reply to the request to suspend heartbeats, and return whether all members have agreed."""
+        # An agreement is void if the leader has appended entries since it asked.
         if message.reject or message.index != self.log.last:
             return False
         progress.hibernated = message.stamp
@@ -46,6 +54,7 @@ class Hibernation:
         """
         log = self.log
         same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
+        # No heartbeat will follow, so take the commit index from this request.
         if same and message.index > log.commit:
             log.commit = message.index
         self.out.reply(message, HIBERNATE_REPLY, message.index if same else 0, log.last, not same)

@@ -1,6 +1,20 @@
 """The leader role: proposals, replication, commitment, reads, leadership transfer and membership changes.
 
-`core.Raft` drives this class while the member is the leader. Each of the components has its own module.
+`core.Raft` drives this class while the member is the leader. Most methods only record what has happened and set
+`send_due` or `commit_due`. The core calls `replicate` and `commit` later, once for many proposals or replies.
+
+The class connects these components, each of which has its own module:
+
+- `replication` sends entries, and keeps a `Progress` for each follower. Every message carries its send time (a
+  *stamp*), which the reply echoes. `term_start` is the index of the no-op with which this leader began.
+- `reads` decides when a read may be served. A voter elects no other leader for some time after each message, so the
+  stamps that a quorum has echoed give this leader a *lease* in which it reads alone. Without a lease, a read is
+  `unconfirmed` until a quorum replies to a later heartbeat. It is `early` while the no-op is not committed.
+- `transfer` hands leadership to the member `to`. It is `closed` in its final phase, when the target has almost caught
+  up and may be elected at any moment. Proposals and lease reads are then refused.
+- `change` computes the steps of a membership change. While both the old and the new voters are needed for a quorum,
+  `membership.outgoing` has the old ones.
+- `slow_disk` detects that the leader's disk is far slower than those of its followers.
 """
 
 from __future__ import annotations
@@ -169,6 +183,7 @@ class Leadership:
         self.send_due = True
 
     def read(self) -> int:
+        """Register a read that a quorum must confirm, and return its ID."""
         self.active_at = self.clock.now
         read_id = self.reads.register()
         self.send_due = self.send_due or self.reads.round_due
@@ -179,6 +194,7 @@ class Leadership:
 
         `single_voter_expiry` is the end of the lease if the leader is the only voter.
         """
+        # Until its own no-op is applied, the leader's state may lack entries that an earlier leader has committed.
         if self.log.applied < self.replication.term_start or self.transfer.closed:
             return False
         self.active_at = now
@@ -187,9 +203,7 @@ class Leadership:
     # --- members -----------------------------------------------------------------------------------------------------
 
     def record_reply(self, message: Message) -> Progress | None:
-        """Record that a follower has replied, and to which of the leader's timestamps.
-
-        Return its replication progress.
+        """Record that a follower has replied, and to which of the leader's stamps, and return its progress.
 
         Returns None if the sender is not a member, or if the reply may come from a replica that has since been
         replaced.
@@ -221,6 +235,7 @@ class Leadership:
         progress = self.record_reply(message)
         if progress is None:
             return
+        # `reject` only reports missing entries here, so `hint` and `index` are valid in either case.
         progress.lease = message.hint
         if progress.record_ack(message.index):
             self._on_match(message.src)
@@ -255,7 +270,7 @@ class Leadership:
         transfer.send_timeout_now()
 
     def on_vote_rejected(self, member_id: int) -> None:
-        """Abort the leadership transfer if its target has sent a vote rejection."""
+        """Abort the leadership transfer if its target declines with a vote rejection, as it does if its disk hangs."""
         if self.transfer.to == member_id:
             self.transfer.end()
 
@@ -309,6 +324,7 @@ class Leadership:
         if self.reads.early and self.log.commit >= self.replication.term_start:
             self.reads.start_early()
             self.send_due = self.send_due or self.reads.round_due
+        # A leader that is being removed keeps leading until the final membership, which lacks it, is committed.
         if self.out.member_id not in self.log.membership.voters and self.change.committed_since(previous):
             self.change.state = DONE
             return False

@@ -6,8 +6,12 @@ in between are read from `storage`.
 `applied` never exceeds `commit`. `persisted` may be on either side of `commit`, and a member applies only entries that
 are both committed and on its own disk.
 
-Each batch handed out for persistence has a number, and `persist(number)` reports that it is durable. A truncation
-clamps the batches still in flight, so that a late report never covers entries that have been replaced.
+The core performs no writes. It hands new entries to its host in a numbered batch (a `Ready`), the host writes them to
+the write-ahead log (WAL), and `persist(number)` reports that they are durable. A truncation clamps the batches still in
+flight, so that a late report never covers entries that have been replaced.
+
+Terms are kept as *runs* of consecutive entries with the same term. For example, `_starts = [5, 9]` and
+`_terms = [2, 3]` mean that the entries 5 to 8 have term 2, and all later ones term 3.
 
 A membership takes effect as soon as its entry is appended, and is reverted if the entry is truncated (dissertation
 §4.1).
@@ -67,6 +71,7 @@ class RaftLog:
         self.bytes = 0
         """The size of the entries in memory."""
 
+        # The commit index is not stored, but whatever has been applied or discarded was committed.
         self.commit = max(restored.applied, restored.base_index)
         self.applied = self.commit
         self.applying = self.commit
@@ -154,9 +159,11 @@ class RaftLog:
         """Return the entries `low` to `high` inclusive, within `max_bytes` and `max_count`, but at least one entry."""
         offset = self.offset
         if low < offset:
+            # Storage and memory are never combined in one result. The caller asks again for the rest.
             return self.storage.read(low, min(high, offset - 1, low + max_count - 1), max_bytes)
         start = low - offset
         selected = self.entries[start : min(high - offset + 1, start + max_count)]
+        # If all entries in memory fit the limit together, the selected ones need not be added up.
         if self.bytes <= max_bytes:
             return selected
         total = 0
@@ -232,8 +239,9 @@ class RaftLog:
     def match_without_snapshot(self, index: int) -> int:
         """Return the match index to report to a leader that offers an unneeded Raft snapshot ending at `index`.
 
-        The result is durable on this member, and may exceed the local commit index. Reporting only the commit index
-        would make a leader whose log starts after it offer the snapshot again and again.
+        Two prefixes of this log are known to match the leader's: the committed entries, and those up to `index`, which
+        is why the snapshot is not needed. The result is the longer of the two, as far as it is durable. Reporting only
+        the commit index would make a leader whose log starts after it offer the snapshot again and again.
         """
         return max(min(self.commit, self.persisted), index if self.persisted >= index else 0)
 

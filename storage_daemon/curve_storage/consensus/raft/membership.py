@@ -3,6 +3,18 @@
 Only one change runs at a time, and the next membership is appended only when the previous one is committed. A new
 leader always completes a joint membership that it finds. Learners left over from a change whose leader failed are
 removed by the next change.
+
+For example, replacing member 3 with member 4 appends these memberships:
+
+    voters   outgoing  learners
+    1, 2, 3            4         Member 4 receives the log, but does not count towards a quorum.
+    1, 2, 4  1, 2, 3             The *joint* membership, in which a quorum needs a majority of both sets.
+    1, 2, 4                      The change is complete, which increments the membership's `epoch`.
+
+If a learner does not catch up, the change is *abandoned*: the learners are removed again with the epoch unchanged, and
+the state becomes FAILED.
+
+`log.config_index` is the index of the latest membership, so `config_index > commit` means that it is not committed yet.
 """
 
 from __future__ import annotations
@@ -44,7 +56,9 @@ class MembershipChange:
         self.state: str = NONE
         self.error = ""
         self._target: tuple[int, ...] = ()
+        """The voters that the change is to end with."""
         self._abandoning = False
+        """Whether a learner has failed, so that the only remaining step is to remove the learners."""
 
     def on_elected(self) -> None:
         """As a new leader, resume an inherited membership change if it is in joint consensus or removes this member.
@@ -88,6 +102,7 @@ class MembershipChange:
         self._target = voters
         self.state = RUNNING
         self._abandoning = False
+        # Restart the timeouts, because a learner may be left over from an earlier change.
         for progress in self.replication.progress.values():
             progress.active = progress.advanced = self.clock.now
         return True
@@ -111,6 +126,7 @@ class MembershipChange:
             return None
         target = self._target
         if set(current.voters) == set(target):
+            # The voters are as requested, so at most the learners of an earlier change remain to be removed.
             if current.learners:
                 return Membership(voters=current.voters, epoch=current.epoch + 1)
             self.state = DONE
@@ -126,6 +142,7 @@ class MembershipChange:
     def is_caught_up(self, member_id: int) -> bool:
         progress = self.replication.progress.get(member_id)
         if progress is None:
+            # The leader keeps no progress for itself, and has the whole log.
             return member_id == self.replication.out.member_id
         # The learner must have stored the entry that makes it a member, because it refuses to vote until then.
         if progress.match < self.log.config_index:
@@ -152,6 +169,7 @@ class MembershipChange:
         """Return why the leader should stop waiting for this learner, or an empty string to keep waiting."""
         now = self.clock.now
         timeout = self.config.change_timeout
+        # A learner that has the whole log is not stuck, although it stores nothing while it waits for the others.
         if progress.match > progress.observed_match or progress.match == self.log.last:
             progress.observed_match = progress.match
             progress.advanced = now

@@ -1,6 +1,11 @@
 """A member's term, vote and outgoing messages.
 
-Messages are held back until the term and vote that they reveal are durable (dissertation §3.8).
+Messages are held back until the term and vote that they reveal are durable (Raft dissertation §3.8). Otherwise a member
+could forget its vote in a crash, and vote twice in one term.
+
+The Raft core performs no I/O, but hands work to its host in numbered batches (`Ready`). `set_term` sets `changed`,
+`take_hard_state` moves the term and vote into a batch and sets `saving`, and `persisted` clears that again. Messages
+are held while either is set.
 """
 
 from __future__ import annotations
@@ -101,6 +106,7 @@ class Outbox:
             return False
         self.saving = 0
         if self.changed:
+            # The term or vote has changed again during the write, and the held messages may reveal the newer one.
             return False
         self.messages.extend(self._held)
         self._held.clear()

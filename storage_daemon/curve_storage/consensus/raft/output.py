@@ -1,4 +1,9 @@
-"""Build the `Ready` that reports what has changed in a Raft core since the host last polled it."""
+"""Build the `Ready` that reports what has changed in a Raft core since the host last polled it.
+
+The core performs no I/O. Its *host*, the code that runs it, receives a `Ready` with the messages to send, the term,
+vote and entries to persist, the committed entries to apply and the reads to answer. Each item is handed out only once.
+A `Ready` with something to persist has a number, with which the host later reports that it is durable.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ class ReadyBuilder:
         reads = self.reads
         replication = self.replication
         membership = log.membership
+        # There is something to persist if the term or vote has changed, or if entries have not been handed out yet.
         must_save = out.changed or log.unstable <= log.last
         must_apply = log.applicable and not (self.hold_apply or self.paused)
         same_role = role is self._role and out.term == self._term and leader == self._leader

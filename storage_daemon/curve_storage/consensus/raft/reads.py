@@ -3,6 +3,15 @@
 Both rely on the send time (the stamp) of the newest leader message that a quorum has acknowledged; see `replication`.
 The lease runs from that time, and reads registered before it are confirmed. Reads that are registered together share
 one round of heartbeats.
+
+The *lease* is the time for which a quorum has promised to elect no other leader. A read during it needs no messages,
+and is not registered here. Any other read passes through these lists:
+
+1. `early`, while a new leader has not committed its first entry (`term_start`), and so does not know the commit index.
+2. `unconfirmed`, with the commit index as its *read index*, until a quorum acknowledges a message sent after the read
+   arrived. That proves that no other leader had committed anything newer.
+3. `confirmed`, until the read index has been applied.
+4. `done`, from which the host takes it. If leadership is lost before that, it goes to `failed`.
 """
 
 from __future__ import annotations
@@ -56,7 +65,10 @@ class LinearizableReads:
         self.lease = int(self.configured_lease_ns * self.drift_factor)
         """The usable lease duration in nanoseconds, after allowing for clock drift."""
         self.lease_floor = 0
-        """Only replies to messages sent after this time, in nanoseconds, extend the leader lease."""
+        """Only replies to messages sent after this time, in nanoseconds, extend the leader lease.
+
+        It is raised after a pause of the process, after hibernation, and by a leadership transfer.
+        """
         self.last_read_id = 0
         self.early: list[int] = []
         """The reads that wait for this leader's first entry to be committed."""
@@ -88,7 +100,8 @@ class LinearizableReads:
         """Return when the lease granted by a member expires, in nanoseconds.
 
         During a rolling configuration change, the member's lease duration may differ from the leader's. The shorter one
-        applies.
+        applies, and 0 means that the member has not reported its own. The leader's grant to itself never expires, which
+        the stamp ALWAYS expresses.
         """
         if member_id == self.replication.out.member_id:
             return ALWAYS
@@ -112,7 +125,8 @@ class LinearizableReads:
 
     def _await_quorum(self, read_id: int) -> None:
         if not self.round_due:
-            # Use a new stamp, so that replies to earlier messages cannot confirm these reads.
+            # Use a new stamp, so that replies to earlier messages cannot confirm this read. Further reads share the
+            # stamp until the round is sent.
             self.clock.later_stamp()
             self.round_due = True
         self.unconfirmed.append(_PendingRead(read_id, self.clock.last_stamp, self.log.commit))

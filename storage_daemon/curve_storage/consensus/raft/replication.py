@@ -5,6 +5,14 @@ quorum has echoed proves that this member was the leader at that time. Check-quo
 
 Each follower is in one of the states of `progress`: PROBE while the leader looks for the last entry on which their logs
 agree, REPLICATE while entries are pipelined, and SNAPSHOT if the entries that it needs have been discarded.
+
+A follower's `match` is the last entry that it is known to share durably with the leader, and `next` is the next to
+send. A *probe* is an append that tests whether the follower has the entry `next - 1`, and `probing` is set while one
+awaits its reply. `log.base` is the last entry that the leader has discarded, so the log suffices once `match` reaches
+it.
+
+Before an accepting reply reaches the `after_` methods, the caller has passed its index to `Progress.record_ack`, which
+raises `match` and thereby ends the state PROBE.
 """
 
 from __future__ import annotations
@@ -39,6 +47,7 @@ class Replication:
         self.term_start = 0
         """The index of the first entry of this leader's term."""
         self.snapshots: list[SnapshotRequest] = []
+        """The snapshots that the host has yet to be asked to send."""
         self.queued: set[int] = set()
         """The members whose snapshot is queued behind other transfers of this process. The host maintains this set."""
 
@@ -96,6 +105,8 @@ class Replication:
 
     def send_heartbeat(self, member_id: int, progress: Progress) -> None:
         """Send a heartbeat that carries the last index sent, so that a member can report entries that it is missing."""
+        # In the other states, `next` does not tell what was sent. The commit index is limited to `match`, because the
+        # follower adopts it without comparing logs, and its later entries may differ from ours.
         index = progress.next - 1 if progress.state == REPLICATE else 0
         self.out.send(HEARTBEAT, member_id, index, 0, min(self.log.commit, progress.match), self.clock.stamp())
 
@@ -111,6 +122,7 @@ class Replication:
 
     def after_append(self, message: Message, progress: Progress) -> None:
         """Continue replicating to a member that has accepted an append."""
+        # The probe has succeeded without raising `match`, so `record_ack` has not ended the state PROBE.
         if progress.state == PROBE and message.index == progress.next - 1:
             progress.replicate()
         # The member turns out to have everything that was discarded, so the log suffices.
@@ -122,7 +134,8 @@ class Replication:
     def after_rejection(self, message: Message, progress: Progress) -> None:
         """Step back in the log after a follower has rejected an append, to find the last entry on which both agree.
 
-        The reply's `hint` and `log_term` are the index and term of the follower's last entry that could match.
+        The reply's `index` is that of the entry before the rejected ones, which the follower lacks. Its `hint` and
+        `log_term` are the index and term of the follower's last entry that could match.
         """
         # Ignore late rejections: of an entry that is known to match, or of another append than the current probe.
         if progress.state == SNAPSHOT or message.index < progress.match:
@@ -137,8 +150,8 @@ class Replication:
                 break
             index -= 1
         progress.probe(index + 1)
-        # A follower that has lost entries which it acknowledged would reject the same append again. Wait for the next
-        # heartbeat before retrying.
+        # If the follower lacks the entry `match` itself, it has lost entries that it acknowledged. A probe never goes
+        # below `match`, so it would be rejected again at once. Setting `probing` delays it until the next heartbeat.
         progress.probing = 0 < progress.match == message.index
         self.replicate(message.src, progress)
 
@@ -148,10 +161,13 @@ class Replication:
             if progress.match >= self.log.base:
                 progress.replicate()
         elif progress.state == PROBE:
+            # The follower is reachable, and the probe may have been lost, so allow another. None is needed if the
+            # follower confirms that it has the entry before `next`.
             progress.probing = False
             if progress.match == progress.next - 1 and message.index == progress.match:
                 progress.replicate()
         elif message.reject:
+            # Pipelined appends were lost, so start again after the last acknowledged entry.
             progress.probe(progress.match + 1)
         if progress.match < self.log.last:
             self.replicate(message.src, progress)

@@ -1,8 +1,11 @@
 """Append records to the write-ahead log: assign their positions in segments and collect them into a batch.
 
-Nothing is written here. A *batch* holds everything that was appended since the previous disk write. It consists of
-*parts*, each of which is one contiguous write to one segment file. `record` describes the records, and the *chain* that
-counts those of each group.
+The write-ahead log (WAL) is a sequence of preallocated files, the *segments*, which all Raft groups of a process share.
+Appending performs no I/O. A *batch* holds everything that was appended since the previous disk write, until the writer
+calls `WalBatch.write`. It consists of *parts*, each of which is one contiguous write to one segment file.
+
+A record consists of a fixed header of HEADER_SIZE bytes, a variable `header` such as that of a command, and a payload.
+The records of each group are numbered by its *chain* counter, so that recovery notices a lost one. See `record`.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ _JOIN_BELOW: Final = 1024
 
 
 _PAD: Final = [bytes(n) for n in range(8)]
+"""The zeros that pad a record to a multiple of 8 bytes, by their number."""
 
 
 class CopyProgress:
@@ -69,9 +73,10 @@ class WalBatch:
 
     Attributes:
         parts: The (file, offset, buffers) to write, in order. Each is synced before the next.
-        payloads: The external payloads of the entries in `parts`, which must be durable first.
+        payloads: The payloads that are stored outside the WAL. They must be durable before the entries in `parts` that
+            refer to them.
         payload_size: Their size in bytes.
-        tokens: Opaque values of the callers that appended the records.
+        tokens: Opaque values by which the callers that appended the records are notified when they are durable.
         size: The number of bytes to write to the WAL itself.
         sequence: The sequence number of the last segment written.
         lowered: The (segment, group, new last index in that segment) for each truncation.
@@ -156,6 +161,7 @@ class LogAppender:
         Returns False if a new segment is needed and no preallocated file is ready.
         """
         size = self._config.segment_size
+        # The additional HEADER_SIZE is for the BATCH record that may have to precede the record.
         if self._current.tail + length + HEADER_SIZE > size and not self._roll():
             return False
         if self._current.tail + length + HEADER_SIZE > size:

@@ -61,7 +61,10 @@ class Disk(Protocol):
     def open(self, name: str) -> DiskFile: ...
 
     def create(self, name: str, size: int) -> DiskFile:
-        """Create a file filled with zeros, and make its content and name durable. Raises DiskFailed or NoSpace."""
+        """Create a file filled with zeros, and make its content and name durable. Raises DiskFailed or NoSpace.
+
+        The zeros are really written, so that syncing later writes needs no update of the file's metadata.
+        """
         ...
 
     def remove(self, name: str) -> None: ...
@@ -168,6 +171,7 @@ class RealDisk:
 
     def create(self, name: str, size: int) -> RealFile:
         path = self._directory / name
+        # The file gets its name only when it is complete, so that a crash never leaves a segment that is too short.
         temporary = self._directory / f"{name}.new"
         try:
             fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

@@ -3,6 +3,14 @@
 The WAL is a sequence of segment files in which the records of all groups are interleaved. An entry's *position* is its
 segment and its offset there. It changes if the entry is *relocated* to the end of the WAL (see `relocation`). The
 *base* is the last entry that has been discarded. An *external* entry has its payload outside the WAL.
+
+Terms are kept as *runs* of consecutive entries with the same term: the runs (5, 2) and (9, 3) mean that the entries 5
+to 8 have term 2, and all later ones term 3. `configs` has the memberships with the indexes of their entries, oldest
+first. Its first item is never removed by a truncation, so that some membership is always in effect.
+
+Old segments are *reclaimed* once the state machine's checkpoints cover their entries. Each segment therefore begins
+with a *state record* for every group (see `state` and `load`). Recovery takes the last index in the oldest state record
+as the base, and replays the later records. It can thus meet a truncation or a relocated copy at or below the base.
 """
 
 from __future__ import annotations
@@ -105,10 +113,14 @@ class GroupLog:
         self.corrupt = ""
         """Why the replica is damaged, or an empty string if it is not."""
         self.pending: PendingSnapshot | None = None
+        """The snapshot that is being installed, if any, so that a restart can finish the installation."""
         self.external: list[int] = []
         """The indexes at which external entries were appended. Some may have been replaced or discarded since."""
         self.has_read_external = False
-        """Set when `read` returns an external entry, which cannot be sent to another member as it is."""
+        """Set when `read` returns an external entry, whose payload must be loaded before it is sent to another member.
+
+        The host inspects outgoing messages for such entries only while this is set, and clears it.
+        """
         # The position and the record's length of each entry, starting with the entry `base_index + 1`.
         self._positions = array("Q")
         self._lengths = array("I")
@@ -141,7 +153,8 @@ class GroupLog:
 
     def truncate(self, index: int, previous_term: int) -> None:
         """Remove the entry `index` and all later ones. `previous_term` is the term of the entry before it."""
-        # This happens only during recovery, if the earlier entries were in segments that have been reclaimed.
+        # The index is at or below the base only during recovery, when the entries to be removed were in segments that
+        # have been reclaimed. The base then moves back, so that the replacements can be appended.
         if index <= self.base_index:
             self.reset(index - 1, previous_term)
         else:
@@ -240,6 +253,8 @@ class GroupLog:
             )
         positions = array("Q", [copy.position for copy in copies])
         lengths = array("I", [copy.length for copy in copies])
+        # If the copies begin at or below the base, there are more of them than the slice has items, and the arrays grow
+        # at the front. With the base 10, copies of 8 to 12 replace the two items for 11 and 12, and the base becomes 7.
         start, end = max(first - self.base_index - 1, 0), last - self.base_index
         self._positions[start:end] = positions
         self._lengths[start:end] = lengths
@@ -370,7 +385,8 @@ class GroupLog:
     def reader(self, low: int, high: int, max_bytes: int = _UNLIMITED) -> Callable[[], list[LogEntry]]:
         """Return a function that reads entries `low` to `high`, and can run in another thread while the log changes.
 
-        The function raises Corruption if an entry is damaged, and also if it has been discarded in the meantime.
+        The positions are looked up now, so that the function does not use the index. It raises Corruption if an entry
+        is damaged, and also if it has been discarded in the meantime.
         """
         positions: list[tuple[int, int, int]] = []
         for index in range(low, high + 1):

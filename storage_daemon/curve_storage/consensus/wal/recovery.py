@@ -1,12 +1,26 @@
 """Recover the write-ahead log (WAL) at startup, distinguishing a torn final write from corruption.
 
+The WAL is a sequence of numbered *segments*, each in a preallocated file that is later *recycled* for a newer one. A
+segment begins with a SEGMENT record and one STATE record for each Raft group, and every further write to it (a *batch*)
+begins with a BATCH record. The records of each group carry consecutive numbers, which are called its *chain*.
+
 The newest segment may end with the remains of an unsynced write, and is cut at the first bad record. A bad record
 anywhere else is corruption. A batch is written only when everything before it is durable, so a later intact BATCH
 record proves that a position was synced. So does the next segment, which records where this one ended.
 
 Corruption is attributed to a group by the record's header, or by the gap that it leaves in the group's chain of
 records. A group also counts as damaged if no later record proves that it is complete, because a lost vote or a lost
-acknowledged entry must never go unnoticed.
+acknowledged entry must never go unnoticed. Recovery does not fail on damage. It sets `GroupLog.corrupt`, and that
+replica is rebuilt from its peers.
+
+A segment can be damaged so badly that it is taken for a free file. What reveals the loss depends on its place:
+
+- Between two other segments, it leaves a gap in their numbers, which `_Replay.run` reports as damage.
+- The oldest segment simply appears to have been reclaimed. No term or vote is lost, because the next segment repeats
+  them. If a state machine still needed its entries, `MultiRaftEngine` finds that the log begins after the applied
+  index, and marks the group as corrupt when it starts it.
+- The loss of the newest segment looks like a crash before that segment was written. It is noticed only if a state
+  machine has applied entries that the log lacks.
 
 `scan` works in three steps: it sorts the files into live segments and free files, discards the newest segment if the
 crash tore its start, and replays the remaining segments in order.
@@ -175,7 +189,9 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> RecoveredLog:
     _refresh_unsynced(files)
     live, free = _classify_files(files)
     if len(live) > 1 and not _has_complete_start(live[-1]):
-        # The write that started the newest segment was torn. Discard the segment; the previous one is still the newest.
+        # The write that started the newest segment was torn, so nothing in it has been acknowledged, and the previous
+        # segment becomes the newest again. A sole segment needs no such check: either it is the first of the WAL and
+        # has no STATE records, or it was synced before its predecessor was reclaimed.
         torn = live.pop().file
         erase(torn)
         torn.sync()
@@ -221,6 +237,7 @@ def _starts_with_zeros(reader: _Reader) -> bool:
 def _is_damaged_segment(candidate: _HeadlessFile, live_sequences: set[int]) -> bool:
     """Return whether a headless file is a live segment with a damaged first record, rather than a recycled file."""
     sequence = candidate.identity.sequence
+    # Either nothing proves that the file was ever synced as a segment, or another file holds that segment.
     if sequence == 0 or sequence in live_sequences:
         return False
     if live_sequences:
@@ -231,7 +248,8 @@ def _is_damaged_segment(candidate: _HeadlessFile, live_sequences: set[int]) -> b
         if sequence < oldest - 1:
             # The segment after it has already been recycled.
             return False
-    # This would be the oldest segment, which is also the only one whose recycling can have been interrupted.
+    # The file would be the oldest segment, which is the next to be recycled. Recycling erases only the first header, so
+    # the later records do not tell whether it has happened. Only the kind of damage to that header does.
     return _has_single_bit_error(candidate.file, candidate.identity)
 
 
@@ -297,6 +315,8 @@ def _has_complete_start(newest: _LiveSegment) -> bool:
     reader = _Reader(newest.file)
     first = reader.header(0, newest.identity)
     if first is None:
+        # `_classify_files` has just read this header, so the disk has returned different data now. That is no evidence
+        # of a torn write. Keep the segment for the replay to judge, because returning False would erase it.
         return True
     # In a SEGMENT record, the field `term` has the number of STATE records that follow.
     state_records = first.term
@@ -350,7 +370,11 @@ class _Replay:
         self._result = result
         self._files = files
         self._harmless_damage: dict[int, int] = {}
-        """For each group, how many of the WAL's damaged places are known not to have destroyed one of its records."""
+        """For each group, how many of the WAL's damaged places are known not to have destroyed one of its records.
+
+        A place is harmless if its record header names another group, or if a later record continues the group's chain
+        without a gap. A group whose count is below the number of damaged places at the end may have lost a record.
+        """
         self._copies: dict[int, _Copies] = {}
         """For each group, the relocated entries read so far that no COPY_END record has confirmed yet."""
 
@@ -391,7 +415,8 @@ class _Replay:
             self._apply(segment, offset, record, header, is_oldest)
         is_intact = len(self._result.damage) == damage_before
         if is_intact and not is_oldest:
-            # A group without a state record was removed, and its REMOVE record was in a damaged place.
+            # An intact segment has a STATE or CREATE record for every group that exists. A group that has neither was
+            # removed earlier, and its REMOVE record was in a damaged place.
             for group in groups_before - groups_with_state:
                 self._remove_group(group)
 
@@ -415,6 +440,7 @@ class _Replay:
                 yield offset, record, header
                 offset += record.length
             elif known_end is not None or _was_synced(reader, offset, record, identity):
+                # The next segment or a later batch proves that this place was synced, so it is corrupt and not torn.
                 offset = self._skip_damage(segment, reader, offset, record)
             else:
                 # Nothing proves that a record was ever synced here, so this is the end of the segment.
@@ -468,6 +494,7 @@ class _Replay:
             return
         log = self._result.groups.get(record.group)
         if record.type == CREATE:
+            # If the group still exists, the REMOVE record of an earlier replica with the same ID has been lost.
             is_duplicate = log is not None
             log = self._add_group(record.group)
             if is_duplicate:
@@ -524,6 +551,8 @@ class _Replay:
     def _change(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, log: GroupLog) -> None:
         """Make the change to a group's log that a record describes. Raises CurveError if it does not fit the log."""
         record_type = record.type
+        # `kind` is the kind of the Raft entry in an ENTRY or COPIED record, and EXTERNAL means that its payload is
+        # stored outside the WAL. Both record types must be noted, because a copy may be all that is left of an entry.
         if record.kind == EXTERNAL:
             log.external.append(record.position)
         if record_type == ENTRY:
@@ -532,10 +561,12 @@ class _Replay:
                 log.configs.append(LoggedMembership(record.position, unpack_membership(header)))
             segment.last[log.group] = record.position
         elif record_type == HARD:
+            # In this record type, `position` is the vote instead of a log index.
             log.set_hard(HardState(record.term, record.position))
         elif record_type in (COPY, COPIED, COPY_END):
             self._copy(segment, offset, record, log)
         elif record_type == TRUNCATE:
+            # A truncation cancels an unfinished relocation, and the removed entries no longer keep segments in use.
             self._copies.pop(log.group, None)
             log.truncate(record.position, record.term)
             for other in self._result.segments:
@@ -550,7 +581,11 @@ class _Replay:
             self._discard_entries(log.group)
 
     def _copy(self, segment: WalSegment, offset: int, record: RecordHeader, log: GroupLog) -> None:
-        """Replay a record of an entry relocation (COPY, COPIED or COPY_END) during WAL recovery.
+        """Replay a record of a relocation, which rewrites old entries at the end of the WAL to free their segments.
+
+        A relocation consists of one COPIED record for each entry, a COPY record before the first of them in each
+        segment, and a final COPY_END record. The copies replace the originals only at COPY_END, so a relocation that a
+        crash interrupted has no effect.
 
         Raises Corruption or Internal if the record is inconsistent with the group's log.
         """
@@ -566,7 +601,7 @@ class _Replay:
                 raise Corruption(f"the relocated copy of Raft entry {index} is out of sequence in the write-ahead log")
             copies.entries.append(EntryCopy(record.term, pack_position(segment.sequence, offset), record.length))
             segment.last[group] = max(segment.last.get(group, 0), index)
-        # If no copies were read, they were in segments that have been reclaimed.
+        # The record is COPY_END. If no copies were read, they were in segments that have been reclaimed.
         elif copies is not None:
             del self._copies[group]
             if copies.next != index + 1:

@@ -1,5 +1,12 @@
 """Rewrite long-lived entries at the end of the write-ahead log (WAL), so that their old segments can be reclaimed.
 
+All Raft groups share the WAL, and its segments are reclaimed oldest first, so one group that still needs a few old
+entries would keep every later segment in use. `WalSegment.last` has the highest index for which each group needs a
+segment, and a relocation frees the segment by lowering that index. This must wait until the new records are durable.
+
+A *batch* is everything that is appended between two disk writes. It consists of contiguous *parts*, each of which is
+synced before the next is written.
+
 Entries that fit into one batch are moved by `relocate`. Larger amounts are copied over many batches and segments while
 other appends continue: call `begin_copying`, then `copy` as often as needed, then `end_copying`. The copies replace the
 originals only when the final record is durable. A truncation, a snapshot or the removal of the group before that
@@ -41,8 +48,15 @@ class RelocatingAppender(LogAppender):
     def relocate(self, log: GroupLog, entries: list[LogEntry]) -> bool:
         """Rewrite the group's last entries, which must all be durable, at the end of the WAL in one batch.
 
-        A TRUNCATE record makes the new entries replace the old ones. It is written last, into a gap left in front of
-        them, so that after a crash every version recovers either the old entries or the new ones.
+        The entries are appended again after a TRUNCATE record, which removes the originals and everything after them.
+        That is why they must be the group's last entries. A crash that kept the TRUNCATE record but tore the entries
+        would lose acknowledged data, so the three parts are written in this order:
+
+            on disk:   | BATCH, TRUNCATE | the entries | BATCH |
+            written:         second          first       third
+
+        Until the second part is durable, recovery finds an invalid record in its place and no BATCH record after it. It
+        takes that for the end of the WAL and keeps the originals. Afterwards it finds all of the new entries.
 
         Returns:
             False if there is no space, or if these are no longer the group's last entries (a new leader may have
@@ -57,12 +71,14 @@ class RelocatingAppender(LogAppender):
             return False
         if any(entry.term != log.term_at(entry.index) for entry in entries):
             return False
-        # The entries must lie in one segment. Start a new one only if they leave it a quarter for group states.
+        # The entries must lie in one segment. A new segment begins with the state of every group, so start one only if
+        # the entries leave a quarter of it for that. The second check covers states that turn out to be larger.
         if self._current.tail + total > size and (total > size * 3 // 4 or not self._roll()):
             return False
         if self._current.tail + total > size:
             return False
-        # The first write has the entries. It leaves a gap, and a number in the group's chain, for the TRUNCATE record.
+        # The first part has the entries. It leaves a gap for the second, and skips one number in the group's count of
+        # records (`chain`) for the TRUNCATE record.
         self._close_part()
         segment = self._current
         start = segment.tail
@@ -75,7 +91,7 @@ class RelocatingAppender(LogAppender):
             moves.append(self._move_to_tail(log, entry.index))
             self._write_entry(log, entry, length)
         self._close_part()
-        # The second write fills the gap. It starts only when the first has been synced.
+        # The second part fills the gap. It is closed without `_close_part`, whose padding would overwrite the entries.
         end = segment.tail
         segment.tail = start
         self._batch.parts.append((segment.file, start, self._buffers))
@@ -83,7 +99,8 @@ class RelocatingAppender(LogAppender):
         self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
         self._buffers = []
         segment.tail = end
-        # Start another batch after the entries, so that recovery never mistakes damage to them for a torn write.
+        # Reserving space opens the third part with a BATCH record. That proves that the entries were synced, so that
+        # recovery never mistakes damage to them for a torn write.
         self._reserve_space(0)
         self._release_after(log.group, first - 1)
         segment.last[log.group] = log.last_index
@@ -103,6 +120,7 @@ class RelocatingAppender(LogAppender):
         if log.group in self.relocating or self.groups.get(log.group) is not log:
             return None
         copying = self._copyings.get(log.group)
+        # An unfinished copy is started again if the group no longer needs its first entries.
         if copying is None or copying.first <= log.releasable():
             copying = self._copyings[log.group] = CopyProgress(log, log.releasable() + 1)
         return copying
@@ -160,7 +178,7 @@ class RelocatingAppender(LogAppender):
             self.relocating.discard(copying.log.group)
 
     def _release_after(self, group: int, last: int) -> None:
-        """Record that the group's entries after index `last` are obsolete and no longer keep their WAL segments in use.
+        """Stop keeping WAL segments for the group's entries after index `last`, because they have been replaced.
 
         For older segments, this takes effect when the current batch is durable. A relocation copy in progress is
         cancelled immediately, because recovery would discard it too.

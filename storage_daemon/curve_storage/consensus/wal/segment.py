@@ -4,8 +4,9 @@ A file in the pool has been written in full, so syncing it later needs no metada
 so it is never mistaken for a live segment. Recycling durably erases only that header, so a crash leaves either the
 whole old segment or a free file.
 
-One file may be kept in reserve, because freeing space in a full WAL requires writing to it, and a full file system
-cannot provide a new file.
+One file may be kept in *reserve*. Freeing space in a full WAL requires writing to it, namely copies of the entries that
+keep old segments in use (*relocation*), and a full file system cannot provide a new file for that. After the reserve
+has been used, the next file that is created or recycled replaces it.
 """
 
 from __future__ import annotations
@@ -40,8 +41,11 @@ class WalSegment:
     """A live WAL segment.
 
     Attributes:
+        sequence: The number of the segment, which is one more than that of the previous segment.
+        salt: A random number in all of its records, which tells them from older records in the same file.
         tail: The offset at which the next record is written.
-        last: The highest entry index of each group that has entries in this segment.
+        last: For each Raft group, the highest index of its entries in this segment, not counting those that have been
+            truncated or relocated. The segment can be reclaimed once no group needs its entries up to that index.
     """
 
     __slots__ = ("file", "last", "salt", "sequence", "tail")
@@ -57,8 +61,8 @@ class WalSegment:
 def release_copied(segments: list[WalSegment], group: int, first: int, last: int, sequence: int) -> None:
     """Record that a group no longer needs older WAL segments for its entries `first` to `last`, which were relocated.
 
-    The copies begin in the segment numbered `sequence`. A segment that also has newer entries of the group stays in
-    use.
+    The copies begin in the segment numbered `sequence`. An older segment whose last entry of the group is among the
+    copies is then needed only for the entries before `first`. One that also has entries after `last` stays in use.
     """
     for segment in segments:
         if segment.sequence < sequence and first <= segment.last.get(group, 0) <= last:
@@ -136,7 +140,7 @@ class SegmentPool:
 
     @property
     def _may_grow(self) -> bool:
-        # One more file is allowed while the reserve has to be replaced.
+        # One more file is allowed while the reserve has to be replaced. The boolean counts as 0 or 1.
         return self.files < self.max_files + self._lacks_reserve
 
     def needs_more_files(self) -> bool:
@@ -165,6 +169,7 @@ class SegmentPool:
             raise
         self._creation_failed = False
         if beyond_limit:
+            # The caller needs this file at once, so it must not become the reserve.
             self.add_free(file)
         else:
             self._put(file)

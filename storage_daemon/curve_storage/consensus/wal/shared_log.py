@@ -4,6 +4,11 @@ A record is assigned its position in a preallocated segment when it is appended.
 appended since the previous batch, `WalBatch.write` writes and syncs it, and `finish` reports that it is durable.
 Batches are strictly sequential.
 
+A group *needs* a segment until a checkpoint of its state machine covers the group's entries in it (see
+`WalSegment.last`). Segments that no group needs are *reclaimed*, oldest first, and their files are reused. A group's
+index (`GroupLog`) changes as soon as a record is appended, but a truncation, removal or relocation frees older segments
+only in `finish`, because a crash before that would bring their entries back into use.
+
 If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
 
 Each append is therefore written as a function, usually named `put`, that returns False if there is no space and is then
@@ -198,7 +203,8 @@ class SharedLog(RelocatingAppender):
                 return False
             log.restore(index, term, membership)
             log.released = index
-            # Release only the entries written so far. Later ones may be appended before this record is durable.
+            # The snapshot replaces all entries after index 0. This frees only the segments of those written so far, and
+            # not those of entries that are appended before this record is durable.
             self._release_after(log.group, 0)
             return True
 
@@ -253,6 +259,8 @@ class SharedLog(RelocatingAppender):
     def _put_entry(self, log: GroupLog, entry: LogEntry) -> bool:
         index = entry.index
         if index <= log.last_index:
+            # A new leader replaces the log from here on. If the entry itself then finds no space, the retry does not
+            # repeat the truncation, because `last_index` is already lower.
             previous = log.term_at(index - 1)
             if not self._put(log, TRUNCATE, term=previous, index=index):
                 return False
@@ -291,8 +299,10 @@ class SharedLog(RelocatingAppender):
         The batch may have moved entries to a newer segment, truncated logs or removed Raft groups.
         """
         self._synced = batch.sequence
-        # Relocations must be applied before truncations. Otherwise a segment could be reclaimed although its entry
-        # survives only in copies that recovery would consider obsolete.
+        # Relocations must be applied before truncations (`lowered`). Suppose that a segment has the entries 1 to 20,
+        # and that this batch completes a copy of 1 to 10 and then truncates the rest. In the other order, the copy
+        # would seem to cover the whole segment, and free it. Recovery would then learn from the next segment's state
+        # record that the log begins after entry 20, and would ignore the copies as obsolete.
         self._apply_relocations(batch)
         for segment, group, last in batch.lowered:
             segment.last[group] = min(segment.last.get(group, last), last)
@@ -311,6 +321,7 @@ class SharedLog(RelocatingAppender):
         The previous batch must be finished.
         """
         position = (self._current.sequence, self._current.tail)
+        # No mark is needed if another batch is about to follow, or if the last batch is itself a mark.
         if self._waiting or self._batch.parts or position == self._marked_at:
             return False
         was_idle = position == self._idle_position
@@ -325,6 +336,7 @@ class SharedLog(RelocatingAppender):
 
     def mark_end(self) -> None:
         """Write an empty batch at shutdown, to prove to recovery that earlier data was synced. Raises DiskFailed."""
+        # Make the WAL count as idle, so that a single call appends the mark.
         self._idle_position = (self._current.sequence, self._current.tail)
         if self.mark_end_if_idle() and (batch := self.take_batch()) is not None:
             batch.write()
@@ -352,7 +364,7 @@ class SharedLog(RelocatingAppender):
     def blocking_groups(self) -> list[int]:
         """Return the Raft groups that prevent the oldest WAL segments from being reclaimed, oldest segment first.
 
-        Only the older half of the segments that are still needed is considered.
+        These are the candidates for relocation. Only the older half of the needed segments is considered.
         """
         needed, _ = self.needed_segments()
         older = self.segments[len(self.segments) - needed :][: (needed + 1) // 2]
