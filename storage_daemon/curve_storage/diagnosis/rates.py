@@ -1,4 +1,9 @@
-"""Compute rates and latencies from the counters in two states."""
+"""Compute rates and latencies from the counters in two states.
+
+A *state* has the metrics that were scraped from all daemons at one time. A *series* has the values of all metrics of
+one daemon that have the same labels, so the rates for one metric come with those of its siblings. A *load* is the I/O
+of one PVC (claim), disk, node or mount.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ def changes(
         rates = {
             name: (value - old[name]) / seconds for name, value in changed.items() if name in old and _is_counter(name)
         }
+        # A counter that has decreased was reset.
         if min(rates.values(), default=0) >= 0:
             yield scrape.target, series.labels, rates
 
@@ -80,6 +86,7 @@ class _Meter:
         elif operation == "write":
             load.write_iops += count
             load.write_bytes += rates.get(transferred, 0.0)
+        # The operation "other" of a mount is counted by type instead, from `curve_fs_operations_total`.
         if operation != "other":
             self.count(operation, count)
         sums = self._sums
@@ -112,6 +119,7 @@ class _Meter:
         below = 0.0
         for bound, count in sorted(buckets.items()):
             if count >= rank:
+                # The last bucket has no upper bound, so a quantile in it is reported as its lower one.
                 return lower if math.isinf(bound) else lower + (bound - lower) * (rank - below) / (count - below)
             lower = bound
             below = count
@@ -130,7 +138,9 @@ def measure(before: ClusterState, after: ClusterState) -> Rates:
     def meters(metric: str) -> Iterator[tuple[_Meter, str, dict[str, float]]]:
         """Yield the operation and the rates of each series, once for every load to which it contributes."""
         for target, labels, rates in changes(before, after, metric):
-            # A quota directory adds only to its own load, because the series of its mount include its requests.
+            # The labels show whether the series is that of a block volume, a quota directory or a whole mount. A quota
+            # directory adds only to its own load, because the series of its mount include its requests. For the same
+            # reason, the series of the root directory adds to none.
             if "volume" in labels:
                 found = [total, nodes[target.node], paths[path_of.get(labels["volume"], "?")]]
             elif "directory" in labels:
@@ -174,6 +184,7 @@ def measure_disks(before: ClusterState, after: ClusterState) -> dict[int, Load]:
         meters[target.name].load.sync_latency = mean(rates, "curve_raft_log_sync_seconds")
         meters[target.name].load.syncs = rates.get("curve_raft_log_sync_seconds_count", 0.0)
     loads = {name: meter.finish() for name, meter in meters.items()}
+    # This counter of the metaservers has no latencies, so it is added after those have been computed.
     for target, _, rates in changes(before, after, "curve_metaserver_requests_total"):
         loads.setdefault(target.name, Load()).iops += rates.get("curve_metaserver_requests_total", 0.0)
     return {disk: loads[name] for name, disk in disk_ids(after).items() if name in loads}

@@ -29,6 +29,7 @@ from curve_storage.diagnosis.report import (
 from curve_storage.units import format_size
 from curve_storage.untrusted import printable
 
+# The colors of the severities, states and verdicts. A cell gets one if its whole text is such a word.
 _STYLES: Final = {
     **dict.fromkeys(("ok", "healthy", "protected"), "green"),
     **dict.fromkeys(("warning", "slow", "degraded", "unknown", "at risk"), "yellow"),
@@ -82,6 +83,7 @@ def render_findings(findings: Sequence[Finding]) -> RenderableType:
             if parts:
                 parts += ["", Text(title, style="bold"), ""]
             parts.append(_list_findings(section))
+    # The problems of single PVCs came first and have no title, so say after them that the cluster is not at fault.
     if problems and not sections[""]:
         parts[1:1] = ["", Text("No problem of the cluster itself was found.", style="green")]
     return Group(*parts)
@@ -115,6 +117,7 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     if (load := explanation.load) and load.iops:
         latency = f"mean latency {format_latency(load.latency)}, p99 {format_latency(load.p99)}"
         parts += ["", f"{load.iops:.0f} IOPS, {format_size(load.read_bytes + load.write_bytes)}/s, {latency}"]
+    # `layers` divides the mean latency by where it is spent. Each part gets a bar in proportion to its share.
     if total := sum(explanation.layers.values()):
         parts.append(
             _grid(
@@ -174,6 +177,7 @@ def render_protection(rows: Sequence[Protection], now: float) -> RenderableType:
     widths = [max(len(printable(cell)) for cell in column) for column in zip(*lines, strict=True)]
     segments = []
     for line in lines:
+        # Only the reason can be empty. The last cell of a line is not padded, so that no line ends with spaces.
         cells = [_text(cell) for cell in line if cell]
         for cell, width in zip(cells[:-1], widths, strict=False):
             cell.pad_right(width + 2 - len(cell))

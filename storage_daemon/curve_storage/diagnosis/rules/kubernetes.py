@@ -1,4 +1,11 @@
-"""Derive findings from Kubernetes objects. A rule never concludes anything from a list that could not be read."""
+"""Derive findings from Kubernetes objects. A rule never concludes anything from a list that could not be read.
+
+A *claim* is a PVC. The checks of a claim are generators that yield every problem that applies, with causes before their
+symptoms, and only the first is used. A `yield` therefore acts like a `return`.
+
+`unknown` has the names of the lists that could not be read. Such a list is empty, so each rule that reports something
+as missing first checks that its list is not among them.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +22,8 @@ from curve_storage.telemetry.claims import NOT_PRIMARY
 from curve_storage.units import format_size
 
 _STARTUP_SECONDS: Final = 60
+"""Seconds after its creation during which one of Curve's pods may be unready without being reported."""
+# For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp"), "False"),
     **dict.fromkeys(("DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"), "True"),
@@ -52,7 +61,7 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             source = f"{snapshot.namespace}/{snapshot.claim}"
             yield make_finding("snapshot_failed", f"snapshot/{subject}", snapshot.error, [source], name=subject)
     for each in objects.conditions:
-        # `doctor` gives advice about a missing backup target.
+        # Having no backup target is a choice and not a failure. `curve doctor` gives advice about it separately.
         if _BAD_CONDITIONS.get(each.type) == each.status and each.reason != "NoBackupTarget":
             yield _report_condition(each)
     for pod in objects.pods:
@@ -117,6 +126,7 @@ class _ClaimChecker:
         """Yield the reasons why a claim has no volume yet, from the most to the least specific."""
         if storage_class := self._classes.get(claim.storage_class):
             yield from self._check_driver(storage_class.provisioner)
+            # A standby site refuses to provision the claim until it is promoted, although nothing has failed.
             if NOT_PRIMARY in (message := self._find_event(claim, "ProvisioningFailed")):
                 yield _Problem("waiting_for_promotion", message)
             yield from self._check_parameters(claim, storage_class)
@@ -138,6 +148,7 @@ class _ClaimChecker:
 
     def _check_driver(self, name: str) -> _Problems:
         if driver := self._drivers.get(name):
+            # None would mean that the number is unknown.
             if driver.ready_controllers == 0:
                 yield _Problem("controller_down", f"driver {name} has no ready controller pod")
         elif name and "drivers" not in self._unknown:
@@ -152,6 +163,7 @@ class _ClaimChecker:
                 yield _Problem("pool_missing", f"class {storage_class.name} uses the pool {pool}")
             elif claim.size > self._state.largest_volume[pool]:
                 evidence = f"{format_size(claim.size)} does not fit into the pool {pool}"
+                # A claim that exceeds the pool's whole capacity is at fault itself. Otherwise the pool is too full.
                 if any(each.name == pool and 0 < each.capacity < claim.size for each in self._state.pools):
                     yield _Problem("claim_too_large", evidence)
                 yield _Problem("capacity_exhausted", evidence, f"pool/{pool}")
@@ -168,6 +180,7 @@ class _ClaimChecker:
             yield _Problem("volume_missing", "the PVC has lost its PersistentVolume")
         elif volume.filesystem:
             yield from self._check_filesystem(volume.filesystem)
+        # The PersistentVolume names a block volume, which has an ID only if the MDS has listed it.
         elif volume.path and not volume.id and "volumes" not in self._unknown:
             yield _Problem("volume_missing", f"the MDS lists no volume {volume.path}")
 
@@ -182,6 +195,7 @@ class _ClaimChecker:
                 yield _Problem("pod_unschedulable", f"pod {pod.name}: {pod.problem}")
             return
         attachments = self._attachments[claim.persistent_volume]
+        # The driver's controller attaches volumes, so it does not matter once this one is attached to the pod's node.
         if not any(each.attached and each.node == pod.node for each in attachments):
             yield from self._check_driver(claim.driver)
         driver = self._drivers.get(claim.driver)

@@ -1,4 +1,10 @@
-"""Turn the health reasons of the MDS into findings, by adding the claims that each one affects."""
+"""Turn the health reasons of the MDS into findings, by adding the claims that each one affects.
+
+A *health reason* is a problem that the MDS has found itself, and a *notice* is a similar report that does not affect
+the cluster's health. A *claim* is a PVC, or a volume that has none. The *places* of a finding are paths such as
+node/NAME/COMPONENT or pool/NAME. `diagnosis.causes` treats one finding as the effect of another only if their places
+overlap or, if one has none, if it is about the same claims.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +24,7 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
         return
     disks = {disk.id: disk for disk in state.disks}
     pools = {pool.id: pool.name for pool in state.pools}
+    # The disks whose daemons have answered a request for their metrics.
     running = set(disk_ids(state).values())
     for reason in (*state.status.reasons, *state.status.notices):
         code = reason.code if reason.code in entries() else "other_reason"
@@ -27,6 +34,7 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
             subject = f"pool/{reason.pool}"
         else:
             subject = "cluster"
+        # A finding shows its remedy separately, so do not repeat it in the evidence.
         evidence = reason.message.removesuffix(f". {remedy(code)}")
         name, places = _locate(code, disks.get(reason.disk), pools.get(reason.pool, ""))
         finding = make_finding(code, subject, evidence, _find_affected(state, reason), name=name, places=places)
@@ -52,7 +60,8 @@ def _report_outage(state: ClusterState) -> Finding:
         evidence = "no running MDS gets an answer from etcd"
         components = ["etcd"]
     pods = state.kubernetes.pods if state.kubernetes else []
-    # Without a failed pod, the place is one that no node contains.
+    # The places let a failed node explain the outage. Without a failed pod, use a place that no node contains, because
+    # a finding without any would be matched by its claims instead.
     places = [pod.place for pod in pods if pod.component in components and pod.node and not pod.ready] or ["cluster"]
     return make_finding(code, "cluster", evidence, (volume.name for volume in state.volumes), places=places)
 
@@ -61,6 +70,7 @@ def _locate(code: str, disk: Disk | None, pool: str) -> tuple[str, list[str]]:
     """Return the name and the places of the finding for a reason about this disk or pool."""
     if disk is None:
         return pool, [f"pool/{pool}"] if pool else []
+    # The summary of this finding names the pool, whose writes wait for the full disk.
     if code == "disk_full":
         return disk.pool, [disk.place, f"pool/{disk.pool}"]
     return disk.name, [disk.place]
@@ -68,6 +78,7 @@ def _locate(code: str, disk: Disk | None, pool: str) -> tuple[str, list[str]]:
 
 def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
     """Return the claims that a health reason concerns. If it names no volume, disk or pool, its code decides."""
+    # `local_volumes_unavailable` always lists its volumes, so an empty list means none, not the whole pool.
     if reason.volumes or reason.code == "local_volumes_unavailable":
         return [volume.name for volume in state.volumes if volume.id in reason.volumes]
     if reason.disk:
@@ -77,6 +88,7 @@ def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
     local = {disk.id for disk in state.disks if is_local_pool(disk.pool)}
     match reason.code:
         case "copyset_unavailable":
+            # The copysets of local volumes have their own reason, `local_volumes_unavailable`.
             return state.volumes_on(lambda each: not each.available and local.isdisjoint(each.disks))
         case "replica_lost" | "copyset_degraded" | "recovery_stuck" | "scheduler_off":
             return [volume.name for volume in state.volumes if (volume.healthy_replicas or 0) < volume.replicas]

@@ -1,4 +1,9 @@
-"""Derive findings from the metrics of the daemons."""
+"""Derive findings from the metrics of the daemons.
+
+`state` is the current state of the cluster, and `before` is that of a few seconds earlier, against which rates are
+computed. A *claim* is a PVC, or a volume that has none. The thresholds come from the catalog of findings, which the
+alert rules share.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ _SLOW_SYNC_FACTOR: Final = threshold("disk_slow", "factor")
 _MIN_SYNC_TOTAL_SECONDS: Final = 1.0
 """Less time than this in syncs is too little evidence, because every disk pauses occasionally."""
 _LONG_STALL_SECONDS: Final = 4.0
+"""A stall is reported without waiting for a second state if a request has been waiting for this many seconds."""
 _OLD_UNSENT_SECONDS: Final = threshold("unsent_writes_old", "minutes") * 60
 _STALE_BACKUP_HOURS: Final = threshold("backup_stale", "hours")
 _EXPIRING_DAYS: Final = threshold("certificate_expiring", "days")
@@ -90,6 +96,7 @@ def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator
         elif condition == "fenced":
             # The device that remains on a former node does not affect a volume that works on its new one.
             claims -= {volume.name for volume in state.volumes if volume.nodes and node not in volume.nodes}
+        # A fenced device is reported even if it affects no claim, because it is still present on that node.
         if claims or condition == "fenced":
             evidence = f"the volume host on node {node} reports the condition {condition}"
             yield make_finding(f"volume_{condition}", f"node/{node}", evidence, claims)
@@ -104,7 +111,7 @@ def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Fin
     loads = measure_disks(before, state)
     measured = [(disk, sync) for disk in state.disks if disk.id in loads and (sync := loads[disk.id].sync_latency)]
     for disk, sync in measured:
-        # Ignore a disk that has hardly synced at all, because its mean says little.
+        # The seconds that the disk has spent in syncs between the states. If they are few, its mean says little.
         total = sync * loads[disk.id].syncs * (state.time - before.time)
         if sync < _SLOW_SYNC_SECONDS or total < _MIN_SYNC_TOTAL_SECONDS:
             continue
@@ -147,6 +154,7 @@ def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding
             evidence = f"node {scrape.target.node} has held data for {age:.0f} s"
             yield report("unsent_writes_old", series.labels, evidence, scrape.target.node)
     for _, labels, rates in changes(before, state, "curve_fs_maintenance_failures_total"):
+        # A series has rates only if its counter has changed, so the task has failed since the earlier state.
         if rates:
             yield report("maintenance_failing", labels, f"the task {labels['task']} has failed")
 
@@ -156,6 +164,8 @@ def _check_quotas(state: ClusterState) -> Iterator[Finding]:
     block_names = state.names_by_id()
     for unit in ("bytes", "inodes"):
         for _, series, used in state.select(f"curve_volume_used_{unit}"):
+            # The limit of a block volume is the size of the file system on it. That of a shared PVC is its quota, if
+            # not 0.
             total = used + series.values.get(f"curve_volume_available_{unit}", math.inf)
             is_full = total != 0 and used >= _FULL_QUOTA_FRACTION * total
             if is_full and (name := block_names.get(series.labels["volume"])):
@@ -192,7 +202,8 @@ def _check_ages(state: ClusterState) -> Iterator[Finding]:
     backups = state.values("curve_metadata_backup_last_success_timestamp_seconds")
     if backups and (hours := (state.time - max(backups)) / 3600) > _STALE_BACKUP_HOURS:
         yield make_finding("backup_stale", "cluster", f"no backup has succeeded for {hours:.0f} hours")
-    # The operator also exports the series of its other clusters.
+    # The operator also exports the series of its other clusters. Use only those of the CurveCluster that is being
+    # diagnosed, whose name its conditions provide.
     conditions = state.kubernetes.conditions if state.kubernetes else []
     for name in {f"{each.namespace}/{each.name}" for each in conditions if each.kind == "CurveCluster"}:
         for _, series, expiry in state.select("curve_certificate_expiry_timestamp_seconds"):

@@ -1,4 +1,10 @@
-"""Infer network partitions by elimination, because no daemon measures the network itself."""
+"""Infer network partitions by elimination, because no daemon measures the network itself.
+
+A partition is reported for the claims (PVCs) whose I/O is stalled although no other finding gives a cause. There are
+two kinds. If copysets have no leader although the MDS sees all their replicas as healthy, the disks cannot reach each
+other. If the requests of a node get no answer although the disks are healthy and responsive, the node cannot reach the
+disks. Both need two states of the cluster, `before` and `state`, because a short stall is normal.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +23,7 @@ _CUT_OFF_SECONDS: Final = 8.0
 
 def check_network(state: ClusterState, before: ClusterState, others: Sequence[Finding]) -> Iterator[Finding]:
     """Yield a finding of a network partition if I/O stays stalled and no finding in `others` explains why."""
+    # Elimination needs an earlier state, and the health of the replicas, which a new MDS leader does not know yet.
     if state.time <= before.time or "replica_sets" in state.unknown:
         return
     if any(finding.code == "collecting_reports" for finding in others):
@@ -42,6 +49,8 @@ def _can_explain_stall(finding: Finding) -> bool:
     """Return whether a finding names a cause of stalled I/O, rather than a symptom that a partition has too."""
     if finding.code in ("volume_stalled", "copyset_unavailable", "replica_behind"):
         return False
+    # The catalog gives a `link` to each kind of finding that concerns a component on which claims depend. A nearly full
+    # pool has none, but writes may be waiting for space in it.
     return bool(entries()[finding.code].link) or finding.code == "pool_nearly_full"
 
 
@@ -54,11 +63,13 @@ def _find_unanswered(state: ClusterState, before: ClusterState) -> dict[str, set
     """Return the block volumes of each node whose requests have waited long, but not on a chunkserver."""
     loads = measure_disks(before, state)
     ids = disk_ids(state)
+    # The disks whose daemons have received requests that they have not answered yet.
     holding = {ids.get(scrape.target.name) for scrape, _, count in state.select("curve_wire_server_inflight") if count}
     # A disk is responsive if it holds no request, or if it still completes syncs.
     responsive = {disk for disk, load in loads.items() if disk not in holding or load.syncs}
     busy = set(state.volumes_on(lambda each: not responsive.issuperset(each.disks)))
-    # Requests also wait for space for a first segment, for a limit, and for the ownership of a shared volume.
+    # Leave out the volumes whose requests may wait for something else: one without a placement for the space for its
+    # first segment, a shared one for its ownership, and a throttled one for its I/O limit.
     names = {str(v.id): v.name for v in state.volumes if v.placement and not v.shared and v.name not in busy}
     for _, labels, rates in changes(before, state, "curve_volume_throttled_seconds_total"):
         if rates.get("curve_volume_throttled_seconds_total"):

@@ -30,6 +30,7 @@ def check_nodes(state: ClusterState) -> Iterator[Finding]:
     # If no daemon at all could be scraped, the scrapes prove nothing, so believe Kubernetes.
     if all(scrape.error for scrape in state.scrapes):
         alive.update(node.name for node in objects.nodes if node.ready)
+    # `objects.pods` has only the pods that belong to Curve or use its claims, so unrelated nodes are ignored.
     not_ready = {node.name for node in objects.nodes if not node.ready} & {pod.node for pod in objects.pods}
     with_silent_disks = {node for node, disks in silent.items() if len(disks) > 1}
     for node in sorted((not_ready | with_silent_disks) - alive):
@@ -48,5 +49,6 @@ def _report(state: ClusterState, node: str, disks: list[Disk], is_not_ready: boo
     pods = state.kubernetes.pods if state.kubernetes else []
     wanted = {f"{pod.namespace}/{name}" for pod in pods if pod.node == node for name in pod.claims}
     claims += [volume.name for volume in state.volumes if node in volume.nodes or volume.name in wanted]
+    # Findings at these places can be shown as effects of this one. A local pool has no replicas on other nodes.
     places = [f"node/{node}", *(f"pool/{disk.pool}" for disk in disks if is_local_pool(disk.pool))]
     return make_finding("node_down", f"node/{node}", ", and ".join(signs), claims, name=node, places=places)

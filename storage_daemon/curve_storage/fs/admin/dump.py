@@ -1,4 +1,13 @@
-"""Export a live file system's metadata as a point-in-time `CURVEFS` dump, and import a dump as a new file system."""
+"""Export a live file system's metadata as a point-in-time `CURVEFS` dump, and import a dump as a new file system.
+
+A dump has the keys and values of the metaservers, but not the objects with the contents of files. The partitions are
+exported one after another, beginning with partition 0, so each is consistent in itself, but later ones are newer.
+Partition 0 has the list of snapshots and the *referrals*, the entries of the root directory that lead to quota
+directories in other partitions. An import therefore repairs both.
+
+An import loads the dump into a temporary database and checks it before it creates anything. It then copies the objects
+into the new file system's only store, and finally sends the metadata.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +74,7 @@ async def export_pages(metadata: RemoteMetadataClient, filesystem: int) -> Async
         # This query raises an error if the partition does not exist, whereas an export would just be empty.
         await metadata.query(partition_ino, GetUsage())
         prefix = keys.prefix(filesystem, partition_ino >> INO_BITS)
+        # The first request with this new ID creates the point-in-time view from which all pages are read.
         view = secrets.randbits(63)
         after = b""
         while True:
@@ -80,6 +90,7 @@ async def export_pages(metadata: RemoteMetadataClient, filesystem: int) -> Async
                 else "the metaserver leader changed, or the export timed out"
             )
             raise Unavailable(f"failed to export the file system's metadata: {why}", todo="Retry the command")
+        # Close the view.
         await metadata.query(partition_ino, ExportPage(view, None))
 
 
@@ -122,6 +133,7 @@ async def save(cluster: Cluster, name: str, path: Path, keep_seconds: int = 0) -
 async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> int:
     # The dump's header has the number of pairs, which is known only at the end. So the pairs go to a spool file first.
     with tempfile.TemporaryFile(dir=path.parent) as spool:
+        # The first pair records the version of the metadata format.
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
         async with lifecycle.admin_access(cluster, name) as (grant, metadata):
@@ -175,6 +187,7 @@ def read(path: Path, kv_store: KvStore) -> list[Partition]:
     except msgspec.DecodeError as error:
         raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
     found = [each for each in found if not each.state.dropped]
+    # The partitions must belong to one file system, and be numbered from 0 without gaps.
     if len({each.filesystem for each in found}) != 1 or found[-1].number != len(found) - 1:
         raise InvalidArgument(
             f"cannot import the dump: its {len(found)} partitions are not those of exactly one file system",
@@ -226,6 +239,7 @@ async def restore(
         async def fill(target: ObjectStore, metadata: RemoteMetadataClient) -> None:
             incomplete.update(await copy_objects(partitions, sources, target))
             await import_partitions(metadata, name, partitions)
+            # The slices keep their store IDs, so a dump that used several stores needs a table that redirects them.
             if table.version:
                 async with stores.administer(cluster, name) as admin:
                     await admin.commit(table)
@@ -264,6 +278,7 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
     for partition in partitions[1:]:
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
             for snapshot_id in {keys.first_number(key) for key, _ in consistency.iter_pairs(partition, kind)} - named:
+                # Partition 0 does not list this snapshot. An unnamed record that no session holds gets it removed.
                 record = encode(Snapshot(snapshot_id, "", b"", 0, numbers))
                 kv_store.write({first.prefix + keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id): record})
 
@@ -277,6 +292,7 @@ def merged_store_table(partitions: list[Partition]) -> StoreTable:
     highest = max((each.objects.store for _, _, each in slices if each.objects), default=0)
     if highest > _MAX_STORE_ID:
         raise Corruption(f"cannot import the dump: it has the implausible store ID {highest}", todo="Use another dump")
+    # A removed store redirects its ID to its target, which is store 0 by default.
     removed = [StoreEntry(phase=StorePhase.REMOVED)] * highest
     # Version 0 stands for a file system that has only ever had one store.
     return StoreTable(1 if removed else 0, (StoreEntry(), *removed))

@@ -6,6 +6,9 @@ reporting data as missing.
 It exports the metadata into a temporary database, and adds the names of all objects that the stores list. Each slice
 then *claims* its objects. An object that is not listed with the right size is read to find out what is wrong, and those
 that no slice claims are counted as unnamed.
+
+A *slice* is a written range of a file, whose data is in objects. Each store also has a *marker* object that names its
+file system. `repair_marker`, which recreates a missing one, is the only function here that writes to a store.
 """
 
 from __future__ import annotations
@@ -92,6 +95,8 @@ async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, 
     unmarked = []
     async with open_check(metadata, stores, read_data=read_data) as check:
         for store_id in stores.table.active:
+            # A lost marker is reported as a finding. An empty store, or one with another marker, is the wrong store,
+            # and fails the check instead of making every object seem to be missing.
             if await has_objects_without_marker(stores.client(store_id)):
                 unmarked.append(store_id)
             else:
@@ -116,6 +121,7 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
         repaired = False
         for store_id in stores.table.active:
             store = stores.client(store_id)
+            # A marker that exists is verified and never overwritten. Only a missing one is repaired below.
             with suppress(NotFound):
                 await store.get(MARKER_NAME, 0, 1)
                 await stores.check(store_id)
@@ -163,6 +169,7 @@ class FilesystemCheck:
         self._report = FsckReport()
         self._found: list[consistency.Problem] = []
         self._view_lock = asyncio.Lock()
+        """Serializes `slice_exists`, which may open a point-in-time view. A metaserver allows only a few of those."""
 
     async def run(self) -> FsckReport:
         """Check the metadata and the objects. Raises CurveError if either cannot be read."""
@@ -178,7 +185,9 @@ class FilesystemCheck:
             for problem in consistency.find_problems(partition):
                 self._add_problem(problem)
             slices = consistency.iter_needed_slices(partition)
+            # The concurrent calls share one iterator, so each slice is checked once.
             await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
+            # The objects of removed slices await deletion. They may be missing, but are not unnamed if they exist.
             for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
                 for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
                     self._claim(name)
@@ -191,6 +200,7 @@ class FilesystemCheck:
         async for page in list_pages(self._stores.client(store_id)):
             sizes = {name: size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)}
             self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
+            # Every object counts as unnamed until a slice claims it.
             self._report.unnamed += len(sizes)
             self._report.unnamed_bytes += sum(sizes.values())
 
@@ -211,6 +221,7 @@ class FilesystemCheck:
                 fault = await self._diagnose(store_id, file_slice.objects.name(ino, 0), file_slice, 0)
                 if not fault:
                     return True
+                # A missing object does not count as a mismatch, because it may have been deleted since the export.
                 if fault != "is missing":
                     mismatches += 1
                 if mismatches >= MAX_REPAIR_SAMPLES:
@@ -281,6 +292,7 @@ class FilesystemCheck:
         if (message := self._stores.cipher_of(file_slice)) is not None:
             is_intact = message.decrypt(data, start, min(OBJECT_SIZE, file_slice.length - start)) is not None
         else:
+            # The slice has a checksum of 4 bytes for each piece. Compare those that belong to this object.
             is_intact = file_slice.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
         return "" if is_intact else "is corrupt"
 
@@ -314,11 +326,13 @@ async def slice_exists(metadata: RemoteMetadataClient, ino: int, seq: int, file_
     """
     if not seq:
         assert file_slice.objects is not None
+        # Read the record of the shared slice from a new point-in-time view, which `ExportPage` then closes.
         key = sharing.key_of(ino, file_slice.objects)
         view = secrets.randbits(63)
         found = await metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
         await metadata.query(ino, ExportPage(view, None))
         return bool(found.pairs)
+    # Ask for the slices from this sequence number on. ESTALE means that the file no longer exists.
     query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
     return (seq, file_slice) in (await metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 

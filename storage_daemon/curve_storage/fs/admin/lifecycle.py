@@ -2,6 +2,11 @@
 
 Creation and deletion each have three steps: the MDS records the intent, this module does the work on the metaservers
 and the object stores, and the MDS records the completion.
+
+A file system's metadata is divided into partitions, and a request is routed to one by any of its inode numbers. Each
+object store has a *marker* object that names the file system, which is how a wrong or empty store is recognized. The
+*key record* of an encrypted file system is its data key, wrapped with a master key. The MDS has it, and partition 0
+keeps a copy for dumps and for a restore of etcd.
 """
 
 from __future__ import annotations
@@ -40,6 +45,7 @@ MIN_RETENTION: Final = 10
 """The minimum retention period in seconds. It spans three session renewals, which report open files."""
 _REQUEST_TIMEOUT: Final = 30.0
 _PROBE: Final = "probe"
+"""The name of the object with which `check_permissions` tests a store."""
 
 
 async def markers_on_object_servers(cluster: Cluster, location: str = "") -> dict[int, bytes]:
@@ -184,7 +190,8 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
     async with _connect(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
             stores = grant.stores(cluster)
-            # The options of an added S3 store were lost with the record, so only those in the request can be tried.
+            # Check the store that now has the objects of store 0, which may have been drained into an added one. The
+            # options of an added S3 store were lost with the MDS's record, so only those in the request can be tried.
             store_id = stores.table.resolve(0)
             grant.use_options(stores.table.entries[store_id].location, request.store_options)
             await stores.check(store_id)
@@ -220,7 +227,8 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
         try:
             await stores.check(store_id)
         except FailedPrecondition:
-            # The marker cannot be repaired without working credentials, so its absence must not block new ones.
+            # The marker cannot be repaired without working credentials, so its absence must not block new ones. The
+            # options are refused only if objects are still read from the store, and it is empty or has another marker.
             if store_id in stores.table.active and not await has_objects_without_marker(store):
                 raise
         await check_permissions(store, stores.location(store_id))
@@ -248,6 +256,8 @@ async def delete(
     """
     service = cluster.mds.filesystems
     async with admin_access(cluster, name) as (grant, metadata):
+        # Only a ready file system is checked. After an interrupted creation or deletion, the partitions and the markers
+        # may be missing.
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not (with_snapshots or leave_metadata):
             await _check_no_snapshots(metadata, name, leave_objects)
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
@@ -267,6 +277,7 @@ async def delete(
             ) from error
         if not leave_objects:
             stores = grant.stores(cluster)
+            # Unlike `active`, `in_use` includes drained stores whose original objects have not been deleted yet.
             for store_id in sorted(set(stores.table.in_use).difference(leave_stores)):
                 await stores.client(store_id).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
@@ -283,7 +294,7 @@ def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
 async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_objects: bool) -> None:
     """Raise InUse if the file system has a snapshot, including one that is being taken or is still being read."""
     try:
-        # A snapshot that is being taken moves from the first list to the second.
+        # A snapshot is unnamed until it is complete. Reading the lists in this order cannot miss one that moves.
         unnamed = await snapshot_list.list_all(metadata, unnamed=True)
         named = await snapshot_list.list_all(metadata)
     except (DeadlineExceeded, Unavailable) as error:
@@ -292,6 +303,7 @@ async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_o
             where=name,
             todo=_lost_metaservers_remedy(name, leave_objects),
         ) from error
+    # An unnamed snapshot that no session is taking or reading is only waiting to be removed.
     if named or any(each.sessions for each in unnamed):
         cause = f"it has snapshots, such as {named[0].name!r}" if named else "a snapshot of it is being taken or read"
         raise InUse(
@@ -306,7 +318,8 @@ async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Q
     """Return a file system's usage and limits, after applying `quota` if it is given. Raises CurveError."""
     total = QuotaUsage()
     async with admin_access(cluster, name) as (_, metadata):
-        # Partition 0 comes last, so that an interrupted change is not reported as done.
+        # Each partition has a copy of the limits, and those of partition 0 are returned. It is changed last, so that an
+        # interrupted change is not reported as done.
         for partition_ino in reversed(metadata.partition_inos):
             if quota is not None:
                 await metadata.execute(partition_ino, quota)

@@ -3,6 +3,9 @@
 These functions need no mount and are safe to repeat. Limits are in bytes of data and in numbers of files and
 directories, including the quota directory itself; 0 means unlimited. All functions raise NotFound if the file system
 does not exist, InvalidArgument for an invalid name or limit, and CurveError if the cluster is unavailable.
+
+A quota directory lives in one partition of the file system. If that is not partition 0, which holds the root directory,
+the root has a *referral*, an entry that assigns the name to that partition (see `referrals`).
 """
 
 from __future__ import annotations
@@ -85,6 +88,7 @@ async def create_in(metadata: MetadataClient, command: CreateQuotaDirectory, can
     while True:
         # Partition 0 either creates the directory itself, or replies with a referral to the partition that must.
         reply = await metadata.execute(ROOT_INO, replace(command, candidates=candidates), expected=expected)
+        # That partition fails with EREMOTE unless it has accepted the name first.
         if reply.referral and await referrals.assign_name(metadata, command.name, reply.referral):
             reply = await metadata.execute(reply.referral, command, expected=expected)
         # A referral or EREMOTE at this point means that the name's assignment has changed, so start again.
@@ -134,10 +138,12 @@ async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool
     """
     async with admin_access(cluster, filesystem) as (_, metadata):
         quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
+        # With `restores`, a delayed duplicate cannot delete the directory again after a restore from the trash.
         if quota_dir is not None:
             await metadata.execute(
                 quota_dir.ino, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
             )
+        # Do this even if the directory is gone, because an interrupted call may have left its referral behind.
         await referrals.release_name(metadata, encode_name(name))
 
 

@@ -4,6 +4,11 @@ All functions may be interrupted and repeated. They raise CurveError if a partit
 
 Partition 0 holds the root directory. If a quota directory lives in another partition, its entry in the root is a
 *referral* to that partition. The high bits of an inode number (`ino >> INO_BITS`) are the number of its partition.
+
+No command changes two partitions, so a name is assigned in two steps: partition 0 adds the referral, and then the other
+partition accepts the name. It is released in the opposite order, so that a quota directory never lacks its referral.
+Each referral has a *ticket*, a serial number. A partition refuses to accept a ticket that may have been revoked, with
+ESTALE, so that a delayed command cannot bring back a name whose referral is gone.
 """
 
 from __future__ import annotations
@@ -43,6 +48,7 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
             return True
         # The referral leads elsewhere or was revoked. Remove it and start again, unless a directory uses the name.
         if not await release_name(metadata, name):
+            # A quota directory has the name. That is success only if it is in the wanted partition.
             return assigned == wanted
 
 

@@ -1,4 +1,12 @@
-"""Add, list and drain the object stores of a file system. `fs.maintenance.drain` carries out a drain."""
+"""Add, list and drain the object stores of a file system. `fs.maintenance.drain` carries out a drain.
+
+The *store table* is the versioned list of a file system's stores, in which a store's ID is its position. Partition 0
+has the authoritative table, and the other partitions and the MDS have copies. A *drain* closes a store for new data,
+and moves its objects to a *target* store. A store with `cold_after` is the *cold store*, which receives only files that
+have been unchanged for that many seconds. Each store has a *marker* object that names the file system and the store.
+
+The table does not contain the location of store 0, so `table.locations("")` lists only those of the added stores.
+"""
 
 from __future__ import annotations
 
@@ -120,13 +128,16 @@ class StoreAdmin:
         store = self.stores.connect(location)
         is_known = len(table.entries) == len(current.entries)
         if is_known:
-            # A new marker would make an empty replacement pass for the store.
+            # The store was added before. Verify its marker instead of writing one, which would make an empty
+            # replacement pass for the store.
             await self.stores.check(table.locations("").index(location))
             return table
         marker = marker_content(self.stores.filesystem, location)
         await store.prepare()
         await lifecycle.check_permissions(store, location)
         if not locations.server_of(location):  # An object server makes this check itself.
+            # Objects under the file system's prefix, or another marker, show that this is one of its stores. This
+            # store's own marker is accepted, because an interrupted call may have written it.
             is_taken = await lifecycle.has_objects_without_marker(store)
             with suppress(NotFound):
                 is_taken = not marker.startswith(await store.get(MARKER_NAME, 0, len(marker)))
@@ -146,11 +157,13 @@ class StoreAdmin:
         """
         table = await self.load()
         entry = table.entry(store_id)
-        # A repeated call skips this, unless it names another target.
+        # A repeated call skips this, unless it names another target. It commits the unchanged table again, in case the
+        # MDS has not received it.
         if entry.phase is StorePhase.OPEN or (entry.is_active and target not in (None, entry.target)):
             status = await read_status(self.stores)
             if target is None:
                 others = [each for each in table.writable if each != store_id]
+                # If there is no other store, `with_drain` raises the error that says so.
                 target = max(others, key=lambda each: status[each].room, default=store_id)
             table = table.with_drain(store_id, target)
             await self.stores.check(target)
@@ -197,6 +210,7 @@ async def add(cluster: Cluster, name: str, location: str, options: Mapping[str, 
         grant.use_options(location, options)
         admin = StoreAdmin(metadata, grant.stores(cluster), service.SetStoreTable)
         table = await admin.prepare(location, cold_after)
+        # Save the options before the table, because a mount cannot use an S3 store without them.
         request = pb.StoreOptionsRequest(id=grant.filesystem.id, store_options=options, location=location)
         await service.SetStoreOptions(request)
         await admin.commit(table)

@@ -47,6 +47,7 @@ def check(root: str) -> list[FileStatus]:
 
     Files that are too small to be cached are left out.
     """
+    # Fail at once if `root` does not exist or is not on a Curve file system.
     _query_cache(root)
     return _check_files(_find_files(root))
 
@@ -114,6 +115,7 @@ def _find_files(root: str) -> Iterator[str]:
             device = os.stat(directory).st_dev
             for entry in entries:
                 with _accessing(entry.path):
+                    # Skip other file systems, and further hard links to a file that was already found.
                     if entry.stat(follow_symlinks=False).st_dev != device or entry.inode() in seen:
                         continue
                     seen.add(entry.inode())
@@ -128,6 +130,7 @@ def _check_files(paths: Iterable[str]) -> list[FileStatus]:
 
 
 def _check_file(path: str) -> FileStatus | None:
+    """Add up the cached bytes of a file, one range at a time. Return None if it has been deleted."""
     offset = cached = 0
     while (status := _request(path, "check", offset)) is not None:
         offset += RANGE_BYTES["check"]

@@ -5,6 +5,11 @@ A staged write is acknowledged before the metaserver has seen it, so the mount f
 write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, or as much as its
 write budget, and for a while after the object store was found to be full. The limit is much lower while the node's disk
 lacks headroom (see `system.headroom`).
+
+A reservation covers all staged writes of the mount in one quota directory, plus some spare bytes from which further
+writes are admitted without a request. If another command needs that quota, the metaserver *recalls* the reservation,
+and the mount commits its staged writes in order to release it. The *write budget* is the amount of data that the
+metaserver currently lets the mount write to the quota directory (see `write_budget`).
 """
 
 from __future__ import annotations
@@ -34,6 +39,7 @@ _VALID_SECONDS: Final = 2 * RENEW_INTERVAL
 _RECALL_COOLDOWN_SECONDS: Final = 1.0
 """Seconds after a recall during which no new reservation is requested, so that the waiting command can run."""
 _FULL_COOLDOWN_SECONDS: Final = 10.0
+"""Seconds for which all writes are synchronous after the object store was found to be full."""
 _FILE_OVERHEAD: Final = 256 * KiB
 """Each file with staged writes counts this much more, which also limits the number of open staging files."""
 _WRITE_OVERHEAD: Final = 32
@@ -48,6 +54,10 @@ class _Account:
         quota_bytes: The part of the quota reservation that no staged write needs yet.
         disk_bytes: The bytes that may be staged before the staging files are measured again.
         active: Whether a write has used the reservation since the last renewal.
+        valid_until: The monotonic time until which `quota_bytes` may be used. Minus infinity means that there is no
+            reservation to renew or release.
+        paused_until: The monotonic time until which no write asks for a reservation, after a recall.
+        requesting: Held during a request, because each one replaces the previous reservation.
     """
 
     def __init__(self, ino: int) -> None:
@@ -94,7 +104,8 @@ class StagingAdmission:
         After True, the caller must stage the write before it awaits anything else. After False, it must commit the
         write synchronously. Raises CurveError if the mount has ended.
         """
-        # The first write to an unlinked file charges all of it, which a reservation for the write would not cover.
+        # A file without links counts towards no quota until it is marked `open_unlinked`. Its first write charges all
+        # of it, which a reservation for the write alone would not cover.
         if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
             return False
         account = self._accounts.get(inode.quota_dir)
@@ -158,6 +169,7 @@ class StagingAdmission:
 
     def _take_quota(self, account: _Account, file: OpenFile, offset: int, length: int) -> bool:
         """Take the quota that a write needs from the current reservation, and return whether that covers it."""
+        # This is the quota that the write adds to the file's other staged writes. An overwrite may need none.
         growth = file.growth(offset, length) - file.growth()
         if growth <= 0:
             return True
@@ -172,7 +184,7 @@ class StagingAdmission:
 
         If the metaserver has recalled the reservation, start to flush those writes instead.
         """
-        # The metaserver may take back the unused part of the reservation.
+        # The new reservation replaces the old one and may be smaller, so admit no write from the old one meanwhile.
         account.quota_bytes = 0
         for file in list(self._files.values()):
             # Staging files that were inherited from the previous data process have no inode loaded yet.

@@ -1,4 +1,10 @@
-"""The periodic tasks of a mount: renewing its session and reservations, flushing, and freeing unused read-ahead."""
+"""The periodic tasks of a mount: renewing its session and reservations, flushing, and freeing unused read-ahead.
+
+A mount has a *session* with each partition that it uses, which keeps its locks and its open, unlinked files alive.
+*Staged* writes have been acknowledged, but are still only on the node's disk. An *orphan* is an object that was
+uploaded but never committed to a file. The mount numbers its objects in order, so one number tells a partition which of
+its uncommitted objects are orphans, and which may still be committed.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +92,7 @@ class BackgroundTasks:
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):
             if file.staging_files and now - file.staged_since >= FLUSH_DELAY and not file.flushing.locked():
+                # The writes that arrive during the flush are younger, so their delay starts now.
                 file.staged_since = now
                 filesystem.start_flush(file)
 
@@ -106,6 +113,7 @@ class BackgroundTasks:
         self._stores.update(reply.stores)
         if reply.overdue:
             await self._drop_staged_writes(partition)
+            # The partition rejects this mount's writes until it declares that the old ones are gone.
             await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
     async def _drop_staged_writes(self, partition: int) -> None:

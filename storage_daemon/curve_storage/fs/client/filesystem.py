@@ -12,6 +12,15 @@ fails again until the handle has written something, so that a retry is not mista
 
 A write is normally *staged*: it is appended to a file on the node's disk, and later *flushed*, which uploads its data
 and commits it at the metaserver (see `open_file`). A *handle* is the number by which the kernel refers to an open file.
+
+A *slice* is a committed range of a file's data. A *lease* lets the mount change inodes locally and send the changes
+later from a *journal* (see `write_behind.client`), so a write can also be lost when the metaserver rejects a journal.
+`metadata.calls.fatal_error` is set once this process has been stopped or fenced. The next data process then serves the
+unanswered requests, so this one must leave the staging files and the recorded errors as they are.
+
+The kernel's page cache knows nothing of other mounts. `Inode.version` counts the changes of a file's content, and this
+module tracks which version the cached pages have, in `OpenFile` while the file is open and in `_cached_versions`
+afterwards. It compares versions when a file is opened, when the kernel fetches its attributes, and when it is locked.
 """
 
 from __future__ import annotations
@@ -178,6 +187,7 @@ class Filesystem:
         assert inode is not None
         if inode.open_unlinked:
             self.open_unlinked.add(inode.ino)
+        # `change` counts all changes of an inode, so the copy with the higher value is the newer one.
         if (written := self._written.get(inode.ino)) is not None and written.change > inode.change:
             inode = written
         file = self.files.get(inode.ino)
@@ -215,6 +225,7 @@ class Filesystem:
             inode = await file.flush_and_execute(request_id, command)
         if isinstance(command, SetAttributes) and command.size is not None:
             file.kernel_size = inode.size
+            # Like a write, a truncation ends the repetition of an error that fsync has already reported.
             self._clear_reported(inode.ino)
             # Truncation would have removed the dropped writes anyway.
             if not command.size:
@@ -248,6 +259,7 @@ class Filesystem:
         # A negative time means that garbage collection has begun to remove the file.
         if inode.last_open_time < 0 and ino not in self.handles.by_inode:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        # Unless the kernel is told to keep its pages, it drops them when it gets the reply.
         keep = self._cached_versions.get(ino) == inode.version
         if not keep:
             self._cached_versions.pop(ino, None)
@@ -309,10 +321,13 @@ class Filesystem:
         A write is committed synchronously if its open flags (O_APPEND, O_DSYNC, O_DIRECT) or `StagingAdmission` require
         that. `handle` is 0 for the writeback of a memory mapping, which does not fail because of earlier writes.
         """
+        # The handle is writing again, so its next fsync need not repeat an error that it has already reported.
         self.handles.clear_reported(ino, handle)
         with self.using(ino) as file:
             await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
+            # Each way of writing checks the handle's error only after its waits, in which a flush may drop writes.
             if flags & (os.O_APPEND | _SYNC_FLAGS):
+                # Commit the earlier writes first, because this one must not overtake them.
                 await self._flush_quietly(file)
             else:
                 # A staging file is normally uploaded as soon as it is full. At twice that size, the writer waits.
@@ -325,6 +340,7 @@ class Filesystem:
                     if (full := file.upload_if_full()) is not None:
                         self.start_flush(file, full)
                     return
+            # The write is not staged, either because of its flags or because it was not admitted.
             if flags & os.O_DSYNC and handle in self.handles.errors:
                 # An application that uses O_DSYNC calls no fsync that could report the error.
                 await self.sync(ino, handle)
@@ -337,6 +353,7 @@ class Filesystem:
                 except NoSpace:
                     self.admission.on_out_of_space()
                     raise
+            # Under a lease, the commit may only have reached the journal, which is not durable yet.
             if flags & _SYNC_FLAGS:
                 await self._check_journal(ino, synced=True)
                 self._fail_write_once(handle)
@@ -419,6 +436,8 @@ class Filesystem:
             if self.metadata.calls.fatal_error is not None:
                 raise self.metadata.calls.fatal_error
             await self._check_journal(ino, synced=True)
+            # Dropped writes are recorded in three places: for each handle that was open, for the inode on this node,
+            # and in the inode at the metaserver, where other mounts record theirs too.
             stored_error = 0 if file.content.inode is None else file.content.inode.write_error
             error_number = self.handles.errors.get(handle) or self.handles.inode_errors.get(ino) or stored_error
             if not error_number:
@@ -487,6 +506,7 @@ class Filesystem:
         with self.using(ino) as file:
             last = self.handles.by_inode.get(ino, {}).keys() <= {handle}
             try:
+                # Closing a read-only handle does not wait for the writes of other handles that are still open.
                 if last or may_write(handle):
                     await self._flush_quietly(file)
             finally:
@@ -547,6 +567,8 @@ class Filesystem:
         file = self.files.get(inode.ino)
         if file is None:
             return
+        # The content has changed behind the kernel's back if it has neither fetched this version nor written it. If the
+        # size or the mtime differs too, the kernel drops its pages by itself, which is too late only for growth.
         kernel_mtime, kernel_version = file.kernel_stamp
         is_changed = inode.version not in (kernel_version, file.announced_version)
         looks_unchanged = inode.size == file.kernel_size and inode.mtime == kernel_mtime

@@ -3,6 +3,19 @@
 The kernel does not tell a new process which files are open, so each change is appended to a log file before its request
 is answered. A record is a kind (u8), a handle, an inode number and a lock owner (each u64, little-endian). In records
 about write errors, the owner field holds the errno. Replaying a record twice is harmless.
+
+A *handle* is the number by which the kernel refers to one open file, and a *lock owner* is the kernel's ID for the
+process or open file that holds a lock. A write error arises when writes that were already acknowledged have to be
+dropped. It is recorded for each handle that is open, and also for the inode, so that an fsync reports it even if those
+handles have been closed.
+
+The records are:
+
+- `_OPENED` and `_RELEASED` add and remove a handle.
+- `_LOCKED` adds an owner to a handle, and `_UNLOCKED` removes an owner from all handles of the inode.
+- `_EVER_LOCKED` keeps an inode in `ever_locked` when a compaction omits its obsolete `_LOCKED` records.
+- `_FAILED` sets or clears a handle's error, and `_REPORTED` notes that fsync has returned it.
+- `_INODE_ERROR` sets or clears an inode's error.
 """
 
 from __future__ import annotations
@@ -25,7 +38,8 @@ class HandleTable:
 
     Attributes:
         by_inode: For each inode number, its handles, each with the owners that may hold locks through it.
-        ever_locked: The open inodes on which a lock has been requested since they were opened.
+        ever_locked: The open inodes on which a lock has been requested since they were opened. Their last close
+            must be reported to the metaserver even if no owner is left, because it may have revoked a lock.
         errors: The errno for each handle that was open when writes to its file were dropped.
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.
@@ -122,6 +136,7 @@ class HandleTable:
             self._forget_error(handle)
         elif kind == _FAILED:
             self._forget_error(handle)
+            # A new error has not been reported yet, even if the handle's previous one has.
             if owner:
                 self.errors[handle] = owner
         elif kind == _REPORTED:

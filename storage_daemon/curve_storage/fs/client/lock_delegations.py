@@ -213,12 +213,15 @@ class LockDelegations:
 
     async def _resolve(self, ino: int, refusal: int, wait: bool) -> bool:
         """Deal with the delegation that has made the metaserver refuse a request, and return whether to try again."""
+        # EALREADY means that the locks are delegated to this mount. Usually the delegation was granted while the
+        # request was in flight, and the retry uses it. If there is no record of it, either it has been returned since,
+        # and returning it again does nothing, or its locks are unknown and must be revoked as lost.
         if refusal == errno.EALREADY:
-            # Usually the delegation has overtaken the request. If it has ended since, returning it again does nothing.
             if ino not in self._by_ino:
                 self._start_return(ReturnLocks(ino, lost=True))
             return True
         self._pause(ino)
+        # Another mount has the delegation. All requests for the file share one recall, which asks it to return it.
         now = asyncio.get_running_loop().time()
         if ino not in self._recalls:
             recall = self._filesystem.start(self._recall(ino))
@@ -228,6 +231,7 @@ class LockDelegations:
         if wait and now < deadline:
             await asyncio.wait([recall], timeout=deadline - now)
         if recall.done() and self._metadata.calls.fatal_error is None:
+            # Raise the error of a failed recall.
             recall.result()
         return recall.done()
 
@@ -241,6 +245,7 @@ class LockDelegations:
 
     async def _hold(self, ino: int, delegation: _Delegation) -> None:
         """Request a delegation, keep it for its time, and return it."""
+        # The locks to send back. None leaves the metaserver's table as it is.
         held: list[FileLock] | None = None
         try:
             # After an error the delegation is returned too, because the request may have taken effect.
@@ -258,6 +263,8 @@ class LockDelegations:
                 self._pause(ino)
             else:
                 delegation.held = held
+                # The timeout below normally ends the delegation much earlier. This limit stops a process that was
+                # frozen from using it after the metaserver may have revoked it.
                 delegation.valid_until = requested_at + LEASE_VALID_SECONDS
                 # Wake the requests that wait for the grant. Later ones wait on the same event for the return.
                 delegation.changed.set()
@@ -280,6 +287,7 @@ class LockDelegations:
             finally:
                 self._forget(command.ino)
 
+        # This placeholder is never valid, so `_find` waits until it is removed.
         self._by_ino[command.ino] = _Delegation()
         self._filesystem.start(send())
 
@@ -309,6 +317,7 @@ def _read_inherited(path: Path, ino: int) -> ReturnLocks:
     """Return the command that gives back the delegation in an earlier data process's file."""
     with suppress(OSError):
         record = path.read_bytes()
+        # No lock has changed under the delegation, so the metaserver's table is still correct.
         if not record:
             return ReturnLocks(ino)
         length, checksum = _HEADER.unpack_from(record.ljust(_HEADER.size))

@@ -4,6 +4,10 @@ Locks also make data visible across mounts: staged writes are flushed before a l
 pages are dropped when one is acquired.
 
 The metaserver does not queue lock requests, so a blocking request polls until the lock is free.
+
+*Staged* writes are still only on the node's disk, and a *journal* has changes that this mount has applied locally but
+not sent yet. Every request goes through `LockDelegations`, which sends it to the metaserver unless the mount holds a
+*delegation*, the temporary right to grant the file's locks by itself.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class LockManager:
 
     async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True) -> None:
         """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it. See `LockDelegations` for `wait`."""
+        # Record the owner first, so that closing the file releases the lock even if this process crashes meanwhile.
         await self._record_owner(ino, handle, lock)
         if not lock.exclusive:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
@@ -84,7 +89,8 @@ class LockManager:
         if inode is not None:
             await self._refresh(inode)
             return
-        # Under a delegation no other mount has had a lock, but one may have written without it.
+        # No inode was returned, so the lock was granted under a delegation. No other mount has had a lock then, but one
+        # may have written without it, so fetch the inode unless the last one is known to be current.
         with self._filesystem.using(ino) as file:
             if self._is_current(file.refreshed_at):
                 await self._filesystem.refresh_after_lock(file.content.inode)
@@ -116,6 +122,7 @@ class LockManager:
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
         backoff = Backoff(0.002, 0.1)
+        # The quota directory is looked up only if the wait is long. 0 would mean that the file is in none.
         quota_dir = -1
         while True:
             taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
@@ -176,6 +183,8 @@ class LockManager:
         await self._flush(ino)
         owners = list(self._handles.by_inode[ino][handle])
         last = len(self._handles.by_inode[ino]) == 1
+        # The last close is reported even without owners. It ends a delegation, and lets the mount write to the file
+        # again if one of its locks was revoked.
         if owners or last:
             await self._delegations.execute(CloseLocks(ino, owners, last))
 

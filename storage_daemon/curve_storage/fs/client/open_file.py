@@ -7,6 +7,14 @@ earlier ones, but is committed only after them.
 
 If a flush fails for a reason that waiting does not cure, all staged writes of the file are dropped, as Linux drops
 dirty pages after a writeback error. They are never retried, because by then another mount may have written the file.
+
+A *staging file* holds acknowledged writes on the node's disk (see `data.staging`). A *slice* is a range of the file
+whose data is either in objects or *inline*, in the metadata. To *commit* slices is to add them to the inode with a
+`Write` command. One command takes only a limited *batch* of ranges, so a staging file may need several. Under a write
+lease, a small staging file is instead *journaled*: the metadata client takes its data and uploads it later.
+
+`Inode.version` grows by one with each change of the content. `content.update_inode(None)` returns the newest inode that
+is known, and is called again after an `await` to find out whether the content has changed meanwhile.
 """
 
 from __future__ import annotations
@@ -201,12 +209,14 @@ class OpenFile:
         if cache is None or not cache.is_cacheable(inode) or offset >= inode.size:
             return await self.content.read(offset, size)
         found = await cache.read(inode, offset, min(offset + size, inode.size))
+        # The content may have changed while the cache was being read.
         if found is not None and self.content.update_inode(None).version == inode.version:
             cache.hits += 1
             return found
         cache.misses += 1
         if not cache.is_worth_adding(inode):
             return await self.content.read(offset, size)
+        # The cache stores only whole checksummed pieces, so widen the read to their boundaries.
         start = align_down(offset)
         length = align_up(offset + size) - start
         data = await self.content.read(start, length)
@@ -226,6 +236,7 @@ class OpenFile:
         async with self.flushing:
             if up_to is None:
                 await self._flush()
+            # A full staging file leaves `_uploads` when another flush commits or drops it.
             elif up_to in self._uploads:
                 await self._commit_all(self.staging_files[: self.staging_files.index(up_to) + 1])
 
@@ -254,6 +265,7 @@ class OpenFile:
         # Record the error before anything is dropped, so that a crash cannot lose both the data and the error.
         with suppress(CurveError):
             await self.set_write_error(errno_of(failure))
+        # Let the running uploads finish, and delete their objects, which will never be committed.
         while self._uploads:
             with suppress(OSError, CurveError):
                 await self._undo(await self._wait_for_upload(next(iter(self._uploads))))
@@ -278,9 +290,11 @@ class OpenFile:
         batches = list(_batches_of(staging_file))
         journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
         for batch, ranges in enumerate([] if journaled else batches):
+            # Only the first batch can have been started by `upload_if_full`.
             is_uploading = staging_file in self._uploads
             slices = await (self._wait_for_upload(staging_file) if is_uploading else self._upload(staging_file, ranges))
             await self._commit(
+                # The quota for staged writes was reserved when they were admitted; see `admission`.
                 Write(self.ino, slices, staging_file.time, reserved=True),
                 staging_file.request_id(ranges),
                 staging_file.read,
@@ -344,6 +358,11 @@ class OpenFile:
     async def _create_slice(
         self, offset: int, length: int, read: ReadRange, read_into: ReadInto | None, inline: bool
     ) -> Slice:
+        """Return the slice for one range, whose data is either inline or uploaded.
+
+        Data within the first INLINE_LIMIT bytes of a file stays inline permanently, if the write budget allows small
+        files. Other short ranges are inline only with `inline`, until a compaction moves them to the object store.
+        """
         is_small_file = offset + length <= INLINE_LIMIT and self._budgets.keeps_small_files(self.content.inode)
         if is_small_file or (inline and length <= INLINE_LIMIT):
             return self._objects.inline_slice(offset, read(offset, length))
@@ -362,7 +381,10 @@ class OpenFile:
         except OSError as error:
             refusal = error
         finally:
+            # The objects no longer need to be protected from the collection of orphans.
             self._objects.release(command.slices)
+        # An errno is the metaserver's definite refusal, so the objects can be deleted. A CurveError is not caught,
+        # because the command may then have been applied.
         if refusal is not None:
             with suppress(CurveError):
                 await self._undo(command.slices)
@@ -370,6 +392,7 @@ class OpenFile:
         if reply.errno:
             self.content.update_inode(reply.inode)
         else:
+            # The metaserver chooses the offset of an append, so the kernel's pages do not have that data.
             self._record_change(reply.inode, by_the_kernel=isinstance(command, Write))
             if self._cache is not None and read is not None and reply.inode is not None:
                 ranges = [(file_slice.offset, file_slice.end) for file_slice in command.slices]

@@ -3,6 +3,9 @@
 A slice records the ID of the store to which its objects were written. A *drain* moves all objects of a store to another
 one, after which `StoreTable.resolve` leads from the old ID to the new store. Each store has a *marker* object that
 names the file system, so that a wrong or empty store is not mistaken for lost data.
+
+The *store table* is the versioned list of a file system's stores. The *cold store*, if there is one, receives only
+files that have not changed for a long time. The other open stores are *writable*, and receive new data.
 """
 
 from __future__ import annotations
@@ -84,7 +87,9 @@ class StoreSet:
         # Store 0 is verified when a mount is created. A restarted data process must not depend on its marker.
         self._verified = {0}
         self._avoided_until: dict[int, float] = {}
+        """For each store whose last upload failed, the event loop's time until which it is tried last."""
         self._upload_versions: list[int] = []
+        """The version of the store table with which each running upload began."""
         self._turn = 0
 
     def update(self, table: StoreTable | None) -> None:
@@ -234,7 +239,8 @@ class StoreSet:
         try:
             for store_id in candidates:
                 try:
-                    # Test a store that has failed before, unless it is the last one to try.
+                    # Test a store that has failed before, so that a long wait for it does not keep the upload from the
+                    # next one. The last candidate has no alternative.
                     if store_id in self._avoided_until and store_id != candidates[-1]:
                         await self._probe(store_id)
                     result = await attempt(store_id)
@@ -281,13 +287,16 @@ class StoreSet:
             self.statistics[store_id].writes.record(now() - started, size)
         except CurveError as error:
             self.statistics[store_id].errors += 1
+            # If no other store could take the data, raise Unavailable itself, so that the attempt can retry this one
+            # object instead of starting again.
             if not isinstance(error, Unavailable) or self.table.writable == [store_id]:
                 raise
             raise _TryAnotherStoreError(error) from error
 
     async def space_of(self, store_id: int) -> StoreSpace | None:
         """Return the space of one store, or None if it has no known capacity. Raises as `check`."""
-        # S3 reports no size and bills for each request, so an idle file system causes none.
+        # The marker check shows that the size is that of the right store. It is skipped for S3, which reports no size
+        # and bills for each request, so that an idle file system causes none.
         if (space := await self.client(store_id).space()) is not None:
             await self.check(store_id)
         return space

@@ -4,8 +4,9 @@
 `ContentStamp`, the digest and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where
 0 means that the piece is absent.
 
-Data is written before its checksums, and checksums before the header. If the process is killed, the stamp is therefore
-that of an outdated version, which this mount never requests again.
+Data is written before its checksums, and checksums before the header. If the process is killed while it updates the
+file to a new version, the mixed content therefore has the old stamp. That is harmless, because the new version
+already exists, and this mount never requests an outdated one.
 
 Nothing is synced, so after a power loss a later mount may find any mixture of old and new pages. It trusts the stamp
 only if the digest of the stamp and all checksums matches. It trusts data only where the checksums match.
@@ -92,9 +93,11 @@ class CachedFile:
     One thread modifies the file while others read it. It is closed when the last reference is dropped.
 
     Attributes:
-        foreign: Whether an earlier mount left the file. It must not be used before `adopt` succeeds.
+        foreign: Whether an earlier mount left the file. It must not be used before `adopt` succeeds. An earlier data
+            process of the same mount does not count, because a mount does not survive a power loss.
     """
 
+    # The descriptors of the data file and the checksum file. `__del__` needs these defaults if opening one fails.
     descriptor = _sums = -1
 
     def __init__(self, path: Path, owner: CacheOwner, *, new: bool = False) -> None:
@@ -135,6 +138,7 @@ class CachedFile:
         """Return how many bytes of a nonempty range are cached. `start` must be a multiple of PIECE_SIZE."""
         sums = self._read_checksums(start, end)
         present = len(sums) - sums.count(0)
+        # If the last piece is present, only its part before `end` counts.
         beyond_end = align_up(end) - end if sums[-1] else 0
         return present * PIECE_SIZE - beyond_end
 
@@ -240,7 +244,9 @@ class CachedFile:
     def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
         """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`."""
         for start, end in ranges:
-            # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short.
+            # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short. With
+            # pieces of 64 KiB, a write from 100 to 300 KiB replaces 128 to 256, and is merged into the pieces at 64 and
+            # 256. For a write within one piece, `high` is not above `low`, so it is only merged.
             low = min(align_up(start), end)
             high = max(start, end if end == stamp.size else align_down(end))
             for at in range(low, high, MiB):
@@ -260,7 +266,8 @@ class CachedFile:
         if worth_it:
             length = min(PIECE_SIZE, size - first)
             (checksum,) = self._read_checksums(first, first + 1)
-            # A piece beyond the old end of the file consists of zeros.
+            # `self.stamp` is still the old one. A piece beyond the old end of the file consists of zeros, unless an
+            # earlier range of this write has already given it data and a checksum.
             is_new = not checksum and first >= self.stamp.size
             if (found := bytes(length) if is_new else self._read_piece(first, length)) is not None:
                 piece = bytearray(found)

@@ -10,6 +10,11 @@ writing the data to the cache would cost more than reading it again.
 The cache contains only committed data, so any failure can be treated as a cache miss. A single thread makes all
 changes, in the order in which they were submitted. A file that an earlier mount has left is adopted when exactly its
 version is requested, and dropped when another version is.
+
+A *stamp* (`ContentStamp`) identifies one version of a file's content, and a cached file is used only for exactly its
+stamp. Version numbers grow by one with each change, so a write can update a cached file in place if that has the
+directly preceding version. A file of an earlier mount is *foreign* until it is adopted, which verifies that a power
+loss has not left it inconsistent. A *warm-up* is a user's explicit request to cache files (see `warmer`).
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ _MAX_PENDING_BYTES: Final = 16 * MiB
 _BULK_WRITE_BYTES: Final = 16 * MiB
 """Commits of at least this many bytes do not add a file to the cache."""
 _LARGE_FILE_BYTES: Final = 4 * MiB
+"""From this size, reads and writes do not add a file to the cache if all object stores are inside the cluster."""
 _SMALL_READ_BYTES: Final = 256 * KiB
 """Up to this size, copying data from the page cache takes less time than switching to a thread."""
 _SCAN_BATCH_SIZE: Final = 500
@@ -102,8 +108,11 @@ class DiskCache:
         self._is_indexed = False
         """Whether `_sizes` includes all files that earlier processes have left."""
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
+        """The files that are open. An entry disappears, and its file is closed, when nothing else refers to it."""
         self._recent: deque[CachedFile] = deque(maxlen=_MAX_RECENT_FILES)
+        """Keeps the most recently opened files in `_open`."""
         self._lock = threading.RLock()
+        """Protects `used`, `_sizes`, `_open` and `_recent`, which the event loop shares with the cache's thread."""
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="cache")
         self._pending_bytes = 0
         self._stopped = False
@@ -129,6 +138,7 @@ class DiskCache:
         stamp = ContentStamp.of(inode)
         with suppress(OSError):
             if (file := self.find(inode.ino)) is not None and file.stamp == stamp and file.has(start, end):
+                # Adopting a file changes its header, which only the cache's thread may do.
                 if file.foreign:
                     await self._run_in_worker(lambda: self._find_or_adopt(inode.ino, stamp))
                 if not file.foreign:
@@ -193,6 +203,7 @@ class DiskCache:
 
         Unlike cached data, they may use a part of the space that the cache leaves free (see `system.headroom`).
         """
+        # If the cache leaves KEEP_FREE of the disk free, staged writes leave MIN_FREE. Other limits scale likewise.
         missing_bytes, _ = self._shortfall(0, self._limits.free * MIN_FREE / KEEP_FREE)
         return missing_bytes <= 0
 
@@ -358,9 +369,12 @@ class DiskCache:
         stamp = ContentStamp.of(after)
         known = None if before is None else ContentStamp.of(before)
         file = self._find_or_adopt(ino, known)
+        # A version number that was assigned under a write lease is assigned again, to other content, if that lease's
+        # journal is lost. The numbers cannot be compared then, so ignore a file from another lease unless it has
+        # exactly the content to which this write was applied.
         if file is not None and file.stamp != known and file.stamp.version_lease not in (0, stamp.version_lease):
-            # The cached content may come from a journal that was lost.
             file = None
+        # A concurrent read may already have cached this version or a later one.
         if file is not None and file.stamp.version >= stamp.version:
             return
         # Do not let one large stream of writes evict everything else.
@@ -369,6 +383,8 @@ class DiskCache:
             self._drop(ino)
             return
         if file is None or file.stamp.version != stamp.version - 1:
+            # The empty file needs only the size before the write, beyond which `advance` knows that unwritten bytes are
+            # zeros. If that size is unknown, the new size makes it assume nothing.
             size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
             file = self._create_file(ino, ContentStamp(0, 0, 0, size))
         file.advance(stamp, ranges, read)
@@ -433,6 +449,8 @@ class DiskCache:
 
     def _trim(self, exclude: int) -> bool:
         """Evict one batch of files if the cache exceeds its limits. Return False if there may be more to evict.
+
+        The inode `exclude` is not evicted, and room is kept for it in the limit on the number of files. 0 is no inode.
 
         When another program fills the disk, thousands of files may have to go. Evicting them all at once would occupy
         the cache's thread, for which fsync and close wait, for many seconds.

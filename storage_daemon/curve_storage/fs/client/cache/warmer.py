@@ -46,6 +46,7 @@ class CacheWarmer:
             content = ContentReader(ino, self._metadata, self._objects)
             inode = await content.refresh()
             capacity = self._cache.capacity()
+            # The size is reported as 0 for anything that the cache does not store, such as a file that fits inline.
             size = inode.size if inode.is_file and inode.size > INLINE_LIMIT else 0
             end = min(start + RANGE_BYTES[action], size)
             cached = 0
@@ -55,7 +56,7 @@ class CacheWarmer:
                         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                     await self._fetch(content, inode, start, end)
                 cached = await self._cache.count_cached(inode, start, end)
-        # The cache keeps room for one more file.
+        # The cache's periodic eviction keeps room for one new file, so only MAX_FILES - 1 files stay cached.
         return msgspec.json.encode(CacheStatus(ino, inode.version, size, cached, capacity, MAX_FILES - 1))
 
     async def _fetch(self, content: ContentReader, inode: Inode, start: int, end: int) -> None:

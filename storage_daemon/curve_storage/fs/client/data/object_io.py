@@ -3,6 +3,13 @@
 A slice's data is stored as objects of up to OBJECT_SIZE bytes, which are also called its *blocks*. Blocks are
 downloaded into memory in advance in two cases: *read-ahead* follows a sequential reader within one file, and
 *prefetching* loads small files that have not been opened yet. Both share one memory limit.
+
+A *slice* is a written range of a file. Its objects are uploaded first, and become part of the file when the caller
+commits the slice at the metaserver. Until then they are *uncommitted*, and the mount reports the oldest of them so that
+they are not deleted as orphans.
+
+Prefetching guesses, so it has a *budget* of bytes. Each prefetch spends its size, and reading the slice earns that back
+with a bonus. Prefetching therefore stops by itself when its downloads go unused.
 """
 
 from __future__ import annotations
@@ -116,7 +123,7 @@ class SliceStore:
     Object names include the process generation, so they never collide with those of earlier processes.
 
     Attributes:
-        healthy: Whether the most recent upload succeeded.
+        healthy: Whether the most recent upload succeeded. Only then may close(2) leave an upload to the background.
     """
 
     def __init__(self, stores: StoreSet, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
@@ -126,12 +133,14 @@ class SliceStore:
         self._calls = metadata.calls
         self._metadata = metadata
         self._stall = stall
+        # The number of the newest slice's objects. The generation is in its high bits.
         self._count = generation << OBJECT_COUNTER_BITS
         self._uncommitted: set[int] = set()
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
         self._blocks: OrderedDict[_BlockKey, asyncio.Task[memoryview]] = OrderedDict()
+        """The running and finished downloads of read-ahead and prefetching, least recently used first."""
         self._costs: dict[_BlockKey, int] = {}
         """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
@@ -255,7 +264,9 @@ class SliceStore:
         return await self._upload(partial(self._write_inline, ino, file_slice))
 
     async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
+        # Unlike `allocate`, this does not track the object as uncommitted, because its write is already in a journal.
         self._count += 1
+        # Data with a salt is already encrypted and authenticated, and is uploaded as it is.
         checksums = b"" if file_slice.salt else encode_checksums(file_slice.data)
         objects = SliceObjects(self._session, self._count, checksums, store=store)
         async with self._uploads:
@@ -374,7 +385,9 @@ class SliceStore:
         while sum(self._costs.values()) + cost > _MAX_READ_AHEAD_BYTES:
             done = [key for key, task in self._blocks.items() if task.done()]
             victims = [key for key in done if key in self._consumed]
-            # Small blocks give way to large ones, because they may belong to prefetched files that are never opened.
+            # If no block has been read to its end, an unread one goes only with `evict_unread`, or if it is of the
+            # minimum cost and the new one is larger. Such small blocks may belong to prefetched files that are never
+            # opened.
             victims = victims or [key for key in done if evict_unread or self._costs[key] == _MIN_BLOCK_COST < cost]
             if not victims:
                 return False

@@ -3,6 +3,11 @@
 The slices of each chunk (64 MiB of the file) are loaded when they are first needed, and cached. Where slices overlap,
 the newest one has the content. After a write, only the new slices are fetched. After a truncation or a compaction,
 which remove slices, the chunk is loaded again.
+
+A *slice* is a written range of the file, and has a sequence number that grows with each write. Three counters of the
+inode say what has happened since slices were cached: `version` grows with every change of the content, `truncations`
+when slices are removed, and `layout` when a *compaction* replaces slices with others that have the same content.
+Each chunk also has a layout of its own, so that the compaction of one chunk does not reload the others.
 """
 
 from __future__ import annotations
@@ -163,6 +168,7 @@ class ContentReader:
         self._next_offset = offset + size
         earlier_bytes = self._sequential_bytes if is_sequential else 0
         self._sequential_bytes = earlier_bytes + size
+        # Read-ahead starts only with the second read of a sequence, so random reads cause none.
         return min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if earlier_bytes else 0
 
     async def _read(self, start: int, end: int, ahead: int) -> Buffer:
@@ -173,6 +179,7 @@ class ContentReader:
         if ahead:
             upcoming = _join_by_slice(await self._parts(start, end + ahead))
             for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
+                # Only a slice that this read itself needs may displace data that others have not read yet.
                 self._objects.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
         # The file may have been truncated while its slices were loading.
         end = max(start, min(end, self._known_inode().size))
@@ -237,6 +244,7 @@ class ContentReader:
             for start, _, file_slice in (await self._load_chunk(chunk_index)).within(offset, MAX_INT64):
                 if not file_slice.is_hole:
                     return start
+            # Skip the chunks that have no slices. ENXIO means that no later chunk has any.
             reply = await self._metadata.query(self.ino, NextChunk(self.ino, chunk_index + 1), expected=(errno.ENXIO,))
             if reply.errno:
                 return MAX_INT64
@@ -250,5 +258,6 @@ class ContentReader:
                 if start > offset or file_slice.is_hole:
                     break
                 offset = end
+            # If the data reaches the end of the chunk, it may continue in the next one.
             if offset < (chunk_index + 1) * CHUNK_SIZE:
                 return offset

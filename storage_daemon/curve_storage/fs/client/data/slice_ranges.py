@@ -72,6 +72,7 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
     reader = stores.direct_reader(store_id)
     if reader is None:
         return None
+    # Direct reads are paused after repeated failures. The call only counts this read as a fallback.
     if reader.is_paused:
         reader.record_failure()
         return None
@@ -110,6 +111,8 @@ async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start:
     # The chunkserver has no checksum for a part of a block, with which a slice's last piece may end.
     if piece_end > file_slice.length:
         high = piece_end = file_slice.length
+    # The last two arguments are the lengths of the rest of the first and of the last piece. For example, a read from 70
+    # to 75 KiB transfers 68 to 76 KiB, with checksums for the 4 KiB before and the 52 KiB after that.
     found = await reader.read(name, low - object_start, high - object_start, low % PIECE_SIZE, piece_end - high)
     if found is not None:
         data = found.data

@@ -9,6 +9,10 @@ A record whose offset is `_COMMITTED_MARKER` tells the next data process the fil
 writes have been committed.
 
 In an encrypted file system, the data of a write is what `FileCipher.seal` returns. Its record has that length.
+
+An *offset* is a place in the application's file, and a *position* is one in the staging file. A *piece* is the
+PIECE_SIZE bytes that one checksum of an uploaded object covers. The commit marker is needed because a large staging
+file is committed by several commands, in the order of offsets, and the process may crash between them.
 """
 
 from __future__ import annotations
@@ -67,7 +71,8 @@ class StagingFile:
         extents: The written ranges, each with the record that has its data.
         size: The size of the staging file in bytes.
         written: The bytes of data that it contains.
-        preallocated: The part of `written` that is known to need no quota. The writer counts it.
+        preallocated: The part of `written` that needs no quota, because fallocate(2) has already charged its range.
+            `OpenFile` counts it.
         time: The time of the last write.
         resolved: Whether the writes have been committed or dropped.
     """
@@ -308,6 +313,7 @@ class EncryptedStagingFile(StagingFile):
         """Fill a buffer with the data of a write, from an offset within that write."""
         first, last = enclosing_units(start, start + len(output), record.length)
         size = encrypted_size(last - first)
+        # The salt is at the start of the record's data, so one system call reads it too if the first unit is needed.
         if first:
             salt = os.pread(self._file, SALT_BYTES, record.position)
             units = memoryview(os.pread(self._file, size, record.position + SALT_BYTES + encrypted_size(first)))

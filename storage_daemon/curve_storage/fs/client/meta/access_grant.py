@@ -37,7 +37,8 @@ class AccessGrant:
 
     Args:
         refresh: Requests a new grant from the MDS.
-        generation: The generation of the mount's data process, or 0 for an administrator.
+        generation: The generation of the mount's data process, which grows with each restart, or 0 for an
+            administrator.
 
     Attributes:
         on_lost: Called when the MDS refuses to issue another token.
@@ -49,6 +50,7 @@ class AccessGrant:
         self.generation = generation
         self.on_lost: Callable[[Fenced], None] = lambda _error: None
         self._options: dict[str, dict[str, str]] = {}
+        """The client options of each object store, by location. The first store has the empty location."""
         self._stores: StoreSet | None = None
         self._data_key = b""
         self._key_error = ""
@@ -137,12 +139,18 @@ class AccessGrant:
         self._channels = self._stores = None
 
     async def renew_or_reopen(self, generation: int) -> None:
-        """Get a new token and the current object stores and their options from the MDS. Raises CurveError."""
+        """Get a new token and the current object stores and their options from the MDS. Raises CurveError.
+
+        The name and the unused `generation` come from the interface that `CopysetClient` shares with block volumes. If
+        the MDS refuses because the mount or the file system no longer exists, `on_lost` stops the client.
+        """
         try:
             access = await self._refresh()
         except (NotFound, FailedPrecondition) as error:
             self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
             raise
+        # An administrator's grant is requested by name, which may belong to another file system by now. Its key and
+        # stores must not replace those of this one.
         if access.filesystem.id == self.filesystem.id:
             self.filesystem = access.filesystem
             self._update_key(access)

@@ -4,6 +4,12 @@ Commands are numbered so that retries are applied exactly once. See `fs.metadata
 
 A file system's metadata is divided into partitions, and the high bits of an inode number (`ino >> INO_BITS`) are the
 number of its partition. A *referral* is an entry of the root directory that leads to another partition.
+
+A *query* only reads, and a *command* changes the metadata through Raft. Either can be blocked by a *lease*, with which
+a mount has exclusive or shared use of some inodes. The reply then has `leased` set and nothing has changed, so the
+client asks the holder to release the lease, and sends the request again.
+
+Leases expire on the *partition's clock*, which advances only when the partition applies a command.
 """
 
 from __future__ import annotations
@@ -54,11 +60,13 @@ from curve_storage.fs.protocol.requests.traits import Sender
 from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
+"""A value for `expected` with which no errno is raised."""
 _RESERVATION_POLL_SECONDS: Final = 0.05
 _MDS_RETRY_SECONDS: Final = 0.5
 _ADMIN_COMMANDS: Final = commands_where(lambda traits: traits.sender is Sender.ADMINISTRATOR)
 _CACHED_COMMANDS: Final = commands_where(lambda traits: traits.kernel_caches)
 _CACHED_REQUESTS: Final = _CACHED_COMMANDS | queries_where(lambda traits: traits.kernel_caches)
+"""The requests whose replies the kernel may cache. The metaserver tells the mount when others change their inodes."""
 _OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
@@ -174,7 +182,8 @@ class RemoteMetadataClient(MetadataClient):
     `timeout` limits each request, in seconds; None retries forever.
 
     Attributes:
-        settled: Returns the current value for `RequestHeader.settled`.
+        settled: Returns whether this process has dealt with all requests that the mount's earlier data processes had
+            received. Until then, the metaservers keep their replies to those processes.
         registration: An idempotent command that starts the session in a partition. It precedes the first request
             there, so that the session does not depend on partitions that it does not use.
     """
@@ -182,7 +191,10 @@ class RemoteMetadataClient(MetadataClient):
     on_own_lease: Callable[[int, LeaseConflict], Awaitable[None]] | None = None
     """Resolves a conflict with a lease of this very mount, given an inode of the partition and the conflict."""
     watch_invalidations: Callable[[int], None] | None = None
-    """Set if a kernel caches the replies. Called with the partition before and after each request that it may cache."""
+    """Makes the mount poll a partition for invalidations for a while. It is None unless a kernel caches the replies.
+
+    It is called both before and after each request that the kernel may cache, because a request can outlast that time.
+    """
 
     def __init__(
         self, cluster: Cluster, grant: AccessGrant, stall: StallMonitor, *, session: int = 0, timeout: float | None
@@ -248,6 +260,7 @@ class RemoteMetadataClient(MetadataClient):
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
         header = self._header(ino, command)
+        # An administrator's command belongs to no session, even if this client has one. It is idempotent instead.
         if type(command) in _ADMIN_COMMANDS:
             header = header._replace(session=0)
         while (reply := await self._send_command(header, command, request_id)).leased is not None:
@@ -286,6 +299,7 @@ class RemoteMetadataClient(MetadataClient):
             response = await self.calls.call(META_OP, header.group, pack, encode(command), length=ANY_LENGTH)
             self._watch_if_cached(header)
             reply = decode_reply(command, response.payload)
+            # After a conflict the command is sent again under a new number, so this reply is not the final one.
             keep_reply = keep_reply and reply.leased is None
             return reply
         finally:
@@ -316,7 +330,8 @@ class RemoteMetadataClient(MetadataClient):
                 if self.clock.monotonic() - ticked >= 1.0:
                     ticked = self.clock.monotonic()
                     # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
-                    # clock.
+                    # clock, and the lease of a failed mount would never expire. An administrator has no session to
+                    # renew.
                     if self.session:
                         await self.execute(ino, RenewSession())
                     else:
@@ -336,7 +351,8 @@ class RemoteMetadataClient(MetadataClient):
         if self.registration is not None:
             header = RequestHeader(group, self.filesystem_id, number, self.session)
             reply = check_errno(await self._send_command(header, self.registration, 0), ())
-            # A drain does not wait for a session that starts later, so this must happen before the first upload.
+            # Learn the current object stores before the first upload. The drain of a store waits only for the sessions
+            # that existed when it began, so a later one must never write to that store.
             if reply.stores is not None:
                 self._grant.update_store_table(reply.stores)
         self._groups[number] = group

@@ -1,6 +1,13 @@
 """Answer queries from the read leases of a mount, and fill those leases with the replies of the metaservers.
 
 A read lease covers *ranges* of adjacent inode numbers. While it is valid, no mount can change those inodes.
+
+Each lease belongs to one quota directory, and has its own cache. A command that needs one of its inodes makes it end,
+which drops that whole cache. `ReadPolicy` decides when a range has been read enough to be worth leasing.
+
+Files that were created together have adjacent numbers and tend to be read together. After cache misses, the mount
+therefore *prefetches* a whole *group* of adjacent inodes: the listings of its directories, or the *slices* of its small
+files, which say where their data is.
 """
 
 from __future__ import annotations
@@ -62,6 +69,7 @@ class ReadCache:
         self._opened_groups: deque[int] = deque(maxlen=_RECENT_GROUPS)
         """The groups of inode numbers in which the slices of a file were recently missing."""
         self._fetched_groups: deque[int] = deque(maxlen=_RECENT_GROUPS)
+        """The groups whose small files were recently prefetched, so that another miss does not fetch them again."""
 
     def answer(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         """Return the reply to a query about an inode if it is cached. The caller must not modify the reply."""
@@ -110,6 +118,7 @@ class ReadCache:
         """After a cache miss, fetch what similar queries about nearby inodes will need. Return whether it did."""
         if isinstance(query, (Lookup, ListDirectory)):
             return await self._prefetch_listings(ino)
+        # Only the request for the first page of the first chunk shows that a file is being read from its start.
         return isinstance(query, GetSlices) and not (query.chunk or query.after) and await self._prefetch_files(ino)
 
     async def _prefetch_listings(self, directory: int) -> bool:
@@ -173,6 +182,8 @@ class ReadCache:
         for range_index in sorted({read_range_of(each) for each in [queried_ino, *inos]}):
             if lease is not None and range_index in lease.ranges:
                 continue
+            # A lookup or a listing can be answered from memory only if its directory is cached, so all returned inodes
+            # count for the range of the queried inode. Any other range counts only the inodes within it.
             is_queried = range_index == read_range_of(queried_ino)
             counted = inos if is_queried else [each for each in inos if read_range_of(each) == range_index]
             if self._policy.on_read(inode.quota_dir, range_index, counted, now):
@@ -213,7 +224,8 @@ class ReadCache:
                 lease.on_recalled(conflict.ino)
                 await asyncio.wait([task])
                 return
-        # The reply that grants the lease may still be on its way, and must not make it valid after its release.
+        # No lease has this ID. The reply that grants it may still be on its way, and must not make it valid after its
+        # release, so end all leases that are still waiting for their ID.
         for lease in self._leases:
             if not lease.id:
                 lease.end()
@@ -239,5 +251,7 @@ def _add_reply(lease: ReadLease, ranges: frozenset[int], was_cached: bool, query
     elif isinstance(reply, InodeReply):
         if reply.inode is not None:
             lease.inodes.add_inode(reply.inode, ranges)
+        # The reply to a lookup lacks the directory's inode. Only if that was cached is the lease known to protect its
+        # names. The inode number 0 records that the name does not exist.
         if isinstance(query, Lookup) and was_cached and (reply.inode is not None or reply.errno == errno.ENOENT):
             lease.inodes.add_name(query.parent, query.name, 0 if reply.inode is None else reply.inode.ino)

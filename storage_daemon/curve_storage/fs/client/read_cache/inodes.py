@@ -1,4 +1,9 @@
-"""The inodes, names, listings and slices that a mount has read under one read lease."""
+"""The inodes, names, listings and slices that a mount has read under one read lease.
+
+A read lease covers *ranges* of inode numbers in one quota directory. No mount can change an inode that it *protects*
+without ending the lease first, so entries are never invalidated individually: the whole cache is dropped with the
+lease. *Slices* say where the data of a file is.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +77,10 @@ class CachedInodes:
             start = bisect_right(entries, query.after, key=_POSITION)
             page = entries[start : start + query.limit]
             return ListReply(inode=inode, entries=page, is_last=len(page) < query.limit)
+        # Only the first page of the first chunk is cached, without the list of shared slices.
         if isinstance(query, GetSlices) and not (query.chunk or query.after or query.find_shared):
             return self._slices.get(inode.ino)
+        # Extended attributes are not cached, but the inode shows if there are none. A query without a name lists them.
         if isinstance(query, GetXattr) and not inode.xattr_list_size:
             return XattrReply(0 if query.name is None else errno.ENODATA)
         return None
@@ -121,6 +128,7 @@ class CachedInodes:
             if known is None:
                 is_protected = False
             else:
+                # Share the cached copy, so that the inode takes memory only once.
                 entry.inode = known
         if not is_protected or query.ino in self._complete_listings:
             return

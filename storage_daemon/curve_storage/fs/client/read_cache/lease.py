@@ -1,6 +1,11 @@
 """The client side of one read lease.
 
 A lease ends when a command needs one of its inodes, when it has not been used for a while, or when it is full.
+
+A read lease lets a mount cache the metadata of some *ranges* of inode numbers in one quota directory. A command that
+would change one of those inodes waits, and the metaserver *recalls* the lease through the long poll in `_watch`. If the
+mount cannot be reached, the lease expires instead. The mount stops trusting it well before that, LEASE_VALID_SECONDS
+after it sent the last successful renewal.
 """
 
 from __future__ import annotations
@@ -107,6 +112,7 @@ class ReadLease:
                 watching.cancel()
 
     async def _renew(self) -> None:
+        """Acquire or renew the lease, and ask for the wanted ranges. The metaserver leaves out the contended ones."""
         wanted = sorted(self._wanted)
         requested_at = self._remote.clock.monotonic()
         self._due.clear()
@@ -115,9 +121,11 @@ class ReadLease:
         for range_index in wanted:
             if range_index not in reply.ranges:
                 self._policy.on_contention(self.quota_dir, range_index, requested_at)
+        # The metaserver has refused to grant or renew the lease.
         if not reply.lease:
             self.end()
             return
+        # Record the ID even if the lease has ended during the request, so that `run` releases it.
         self.id = reply.lease
         if not self.ended:
             self.ranges = frozenset(reply.ranges)

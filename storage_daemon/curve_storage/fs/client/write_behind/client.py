@@ -1,8 +1,23 @@
 """A metadata client that serves requests for leased inodes locally and sends the changes in the background.
 
-A command that has to go to the metaservers first waits until the journals of its partition have been sent. Within a
-quota directory, the metaservers therefore always have a prefix of the mount's changes, without gaps. No request waits
-for another partition.
+A *lease* gives this mount exclusive access to some inodes of one quota directory. The mount applies their changes to a
+*local copy* in memory, and appends them to the lease's *journal*, a file on the node's disk that is sent in batches. An
+inode is *leaving* if it has been removed from the local copy, but the entry that removed it is still unsent. A lease
+ends when it is idle or when another mount *recalls* it. It *expires* at the metaserver if it is not renewed, in which
+case its journal may be rejected. Read leases, which `read_cache` manages, are separate.
+
+A command that has to go to the metaservers first waits until the journals of its partition have been sent, unless it
+does not depend on them. Within a quota directory, the metaservers therefore always have a prefix of the mount's
+changes, without gaps. A query waits only if the metaserver's reply cannot be corrected from the local copies. No
+request waits for another partition. `ino >> INO_BITS` is the number of an inode's partition.
+
+The lock `LeaseContext.acquiring` of a partition is held from the request for a lease until its reply has been
+processed. Taking that lock therefore waits for any lease that the metaserver has granted, but this client does not know
+of yet.
+
+After a crash or an upgrade, the next data process *recovers* each partition before it uses it: it sends the rest of the
+journals that it has *inherited*. They also have the replies to requests that the kernel may resend, so the process
+keeps them until it is *settled*, which means that it has dealt with all requests that its predecessor had received.
 """
 
 from __future__ import annotations
@@ -74,9 +89,13 @@ A directory is fetched completely once its single lookups have cost as much as t
 _MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
 _JOURNALED: Final = commands_where(lambda traits: traits.under_lease is UnderLease.JOURNAL)
+"""The commands that can be applied to a local copy and journaled."""
 _NAMESPACE_COMMANDS: Final = commands_where(lambda traits: traits.changes is Changes.NAMES)
+"""The commands that create or remove names. Only they acquire leases; the others use those that already exist."""
 _LEASE_INDEPENDENT_COMMANDS: Final = commands_where(lambda traits: traits.under_lease is UnderLease.KEEP_LEASE)
+"""The commands that may overtake the journals, because they do not depend on the state of an inode."""
 _LOCAL_QUERIES: Final = queries_where(lambda traits: traits.local_copy)
+"""The queries that a local copy can answer. Listings are not among them."""
 
 
 class WriteBehindClient(MetadataClient):
@@ -105,7 +124,7 @@ class WriteBehindClient(MetadataClient):
         self._tasks = TaskSet()
         self._contexts: dict[int, LeaseContext] = {}
         self._unrecovered: list[tuple[int, ...]] | None = None
-        """The partition and lease numbers of the journals that `open_journals` has found."""
+        """The partition and lease numbers of the journals that `open_journals` has found, or None before it has run."""
         self._recoveries: dict[int, asyncio.Task[None]] = {}
         self._recovered: set[int] = set()
         """The partitions whose journals from earlier data processes have been sent."""
@@ -215,12 +234,14 @@ class WriteBehindClient(MetadataClient):
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         if type(query) is ListDirectory:
             self._removals.on_listing(ino, self.clock.monotonic())
-        # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
+        # First try the read cache, but not for an inode that may have unsent changes: once a write lease has expired, a
+        # read lease can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
         if cached is not None and (not self._leases or self._merge_local_inodes(cached, with_slices=False)):
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
+        # Only the metaserver can compute the usage or list a directory, so it needs the journaled changes first.
         if type(query) is GetUsage or (type(query) is ListDirectory and self._must_flush_before_listing(ino)):
             await self.flush_journals(ino)
         # Answer from the local copy of a leased inode, after fetching the directory entry that it may lack.
@@ -238,18 +259,21 @@ class WriteBehindClient(MetadataClient):
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
-        # Ask the metaserver. If its reply lacks changes that cannot be merged in, send the journals and ask again.
+        # Ask the metaserver. A leaving inode has no local copy to correct the reply with, so send its changes first.
         if any(ino in lease.leaving for lease in self._leases):
             await self.flush_journals(ino)
         while True:
+            # Repeat the query, after sending the journals, until the reply can be corrected from the local copies.
             unsent = {each for held in self._leases for each in held.unsent_inos()}
             reply = await self.read_cache.fetch(ino, query, expected)
             if self._merge_local_inodes(reply, with_slices=type(query) is GetSlices, unsent=unsent):
                 return reply
             await self.flush_journals(ino)
+            # The reply may have named a lease whose grant is still on its way here, so wait for that.
             async with self._context_of(ino).acquiring:
                 lease = self._lease_of(ino) if type(query) in _LOCAL_QUERIES else None
-            # The inode was leased while the query was in flight.
+            # The inode was leased while the query was in flight. If the local copy has all its entries or slices, start
+            # again, so that it answers the query.
             if lease is not None and lease.inodes.by_ino[ino].complete:
                 return await self.query_partition(ino, query, expected=expected)
 
@@ -262,8 +286,11 @@ class WriteBehindClient(MetadataClient):
         """Replace leased inodes in a metaserver's reply with their newer local copies.
 
         The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
-        corrected, in which case the query must be repeated. `unsent` has the inodes that had unsent changes when
-        the query was sent.
+        corrected, in which case the query must be repeated. In a reply, `Inode.lease` is the ID of the lease that the
+        metaserver considers held, or 0.
+
+        `with_slices` means that the reply also has slices of the file, which are not replaced. `unsent` has the inodes
+        that had unsent changes when the query was sent.
         """
         if not isinstance(reply, InodeReply):
             return True
@@ -275,18 +302,22 @@ class WriteBehindClient(MetadataClient):
             if inode is None:
                 continue
             lease = self._lease_of(inode.ino)
-            # The lease may have expired, and its journal may have been applied only after this reply was computed.
+            # The inode had unsent changes, but its lease had ended at the metaserver. The reply may have been computed
+            # before those changes were applied, even if they have been acknowledged by now.
             if not inode.lease and inode.ino in unsent:
                 return False
             # The inode has left the local copy, but its last changes are still in the journal.
             if lease is None and self._may_have_unsent_changes(inode.ino):
                 return False
-            # The metaserver reports no lease once it has expired, even if its journal is still unsent.
+            # Neither side has a lease with pending changes, so the metaserver's inode is current.
             if not inode.lease and (lease is None or not lease.has_pending_entries):
                 continue
+            # The two sides disagree about the lease, so neither copy is known to be current. For example, its grant has
+            # not arrived here yet, or it has expired at the metaserver while its journal is still unsent.
             if lease is None or lease.id != inode.lease:
                 return False
             newest: Inode = decode_inode(lease.inodes.by_ino[inode.ino].inode)
+            # The slices of an older version of the content must not be returned with the newer inode.
             if with_slices and newest.version != inode.version:
                 return False
             place.inode = newest
@@ -299,6 +330,7 @@ class WriteBehindClient(MetadataClient):
         """
         leased_inode = lease.inodes.by_ino[directory]
         leased_inode.missed += 1
+        # For example, a directory with 640 entries is fetched completely on its tenth miss.
         affordable_names = min(leased_inode.missed * _NAMES_PER_LOOKUP, _MAX_PREFETCHED_NAMES)
         if decode_inode(leased_inode.inode).entries <= affordable_names:
             leased_inode.missed = 0
@@ -336,6 +368,7 @@ class WriteBehindClient(MetadataClient):
         if kind not in _LEASE_INDEPENDENT_COMMANDS:
             await self._release_inode(ino)
         elif kind is RenewSession:
+            # The session is renewed every few seconds, which serves as the timer for this cleanup.
             self._remove_inherited_journals()
         return await self.remote.execute(ino, command, request_id, expected=expected)
 
@@ -363,6 +396,7 @@ class WriteBehindClient(MetadataClient):
             self._removals.on_change(now, is_removal=type(command) is Remove)
         # Each round runs the command, or obtains one thing that it lacks: room in the journal, a name or an inode.
         while True:
+            # `missing` is the inode to lease next: the command's own, or another one that it turns out to need.
             missing = ino
             if (lease := await self._valid_lease_of(ino)) is not None:
                 if not lease.has_capacity:
@@ -376,8 +410,8 @@ class WriteBehindClient(MetadataClient):
                     missing = unknown.ino
                     name = unknown.name
                 else:
-                    # The lease may have run out of quota or inode numbers. The reply to its pending entries can grant
-                    # more.
+                    # None means that the command cannot run under the lease, perhaps because the lease has run out of
+                    # quota or inode numbers. The reply to its pending entries can grant more.
                     if reply is None and lease.has_pending_entries and not waited:
                         # Wait for one reply only. With concurrent writers there are always pending entries.
                         waited = True
@@ -414,6 +448,7 @@ class WriteBehindClient(MetadataClient):
         """Try to lease an inode and those in `ahead`, and return False if the command must run without a lease.
 
         True means that the caller should try again: the inode is now leased, or a conflicting lease has ended.
+        `directory` is the directory in which the command works. A refusal makes the policy avoid it for a while.
 
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
@@ -438,6 +473,7 @@ class WriteBehindClient(MetadataClient):
     def _on_acquire_reply(self, context: LeaseContext, reply: AcquireReply, directory: int, sent_at: float) -> bool:
         """Add the granted inodes to their lease, and return whether there were any."""
         if reply.grant is None or reply.inode is None:
+            # EBUSY means that another mount holds the inode. Any other refusal causes only a short pause.
             on_refusal = self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective
             on_refusal(directory, sent_at)
             return False
@@ -468,6 +504,7 @@ class WriteBehindClient(MetadataClient):
 
         async def live() -> None:
             await lease.run()
+            # The other mount can proceed only now that the lease has ended, so give it time before leasing again.
             if lease.recalled_for is not None:
                 self._policy.pause(lease.recalled_for, self.clock.monotonic())
             self._leases = tuple(each for each in self._leases if each is not lease)
@@ -482,6 +519,7 @@ class WriteBehindClient(MetadataClient):
             if lease.inodes.by_ino[ino].directory == ino:
                 # The inode is a directory. Leasing it again at once would not help.
                 self._policy.on_ineffective(ino, self.clock.monotonic())
+            # The release is itself a journal entry, so it takes effect after the inode's earlier changes.
             if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:
                 await lease.wait_for_reply()
         await self.flush_journals(ino)
@@ -491,18 +529,20 @@ class WriteBehindClient(MetadataClient):
 
         Only the conflicting inode is released if the lease has it, and otherwise the whole lease.
         """
+        # A shared lease is a read lease.
         if leased.shared:
             await self.read_cache.resolve_conflict(ino, leased)
             return
         async with self._context_of(ino).acquiring:
             lease = self._lease_by_id(ino, leased.lease)
-            # The lease has just ended, or the reply that granted it never arrived.
+            # The lease has just ended, or the reply that granted it never arrived. An empty last batch releases it.
             if lease is None:
                 await self._context_of(ino).send(ReplayJournal(leased.lease, 0, [], last=True))
                 return
         if leased.ino in lease.inodes.by_ino or leased.ino in lease.leaving:
             await self._release_inode(leased.ino)
         else:
+            # Without an inode, the request needs the share of the quota that is set aside for the lease.
             if not leased.ino:
                 self._policy.on_contention(0, self.clock.monotonic())
             await lease.release()
