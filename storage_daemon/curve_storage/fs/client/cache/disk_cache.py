@@ -42,8 +42,6 @@ from curve_storage.system.headroom import KEEP_FREE, MIN_FREE
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
-_log = logs.get("fs.cache")
-
 T = TypeVar("T")
 MAX_FILES: Final = 50_000
 _MAX_RECENT_FILES: Final = 32
