@@ -2,6 +2,15 @@
 
 A mount asks the metaserver how many bytes it may write, and asks again when it has used them. Writes wait here before
 they are acknowledged, so refusing one loses no data. `fs.metadata.ops.space` calculates the budget.
+
+*Garbage* here means overwritten and deleted data that still occupies the object store.
+
+The metaserver's reply also limits *inline* data, which is stored on the metaservers instead of in objects. Only writes
+of at most INLINE_LIMIT bytes are stored that way, and there are two kinds:
+
+- A write that ends within the first INLINE_LIMIT bytes of its file counts as a *small file*, and stays inline for good.
+  The reply says only whether more of these are allowed.
+- Any other one stays inline until the file is compacted. The reply has a number of bytes for these.
 """
 
 from __future__ import annotations
@@ -64,7 +73,8 @@ class WriteBudgets:
         """Wait until `length` bytes may be written to a file.
 
         After MAX_WAIT_SECONDS without progress, or at once if `GetWriteBudget` fails, this raises ENOSPC if
-        `may_refuse` is set, and otherwise returns.
+        `may_refuse` is set, and otherwise returns. It is not set for the writeback of a memory mapping, whose data the
+        application has already written.
         """
         budget = self._budgets[inode.quota_dir]
         now = self._metadata.clock.monotonic
@@ -99,6 +109,7 @@ class WriteBudgets:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 break
             await asyncio.sleep(_POLL_SECONDS)
+        # Any positive budget admits the whole write, so the budget can become negative.
         budget.bytes -= length
 
     def keeps_small_files(self, inode: Inode | None) -> bool:
@@ -109,6 +120,8 @@ class WriteBudgets:
         """Return whether the small writes of one command may be stored in the metadata instead of in objects.
 
         `ranges` has the (start, end) of each write. If they may, this uses up the corresponding budget for inline data.
+
+        `inode` is None if the mount has not loaded it, so that its quota directory is unknown.
         """
         if not self.keeps_small_files(inode) and any([end <= INLINE_LIMIT for _, end in ranges]):
             return False

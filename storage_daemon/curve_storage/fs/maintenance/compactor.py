@@ -2,6 +2,14 @@
 
 The new objects are deleted again only if they are certainly not in use: before the commit is sent, or after the
 metaserver has refused it. If its outcome is unknown, they are left for the collection of orphaned objects.
+
+A *chunk* is 64 MiB of a file. Each write adds a *slice* to it, which records the written range and hides the older data
+there. A slice's data is either *inline*, in the metadata, or in objects of OBJECT_SIZE bytes, called *blocks*. A *plan*
+from `policy` says which slices to replace, and which ranges the new ones cover.
+
+The file is not locked. Instead, the commit carries two counters as they were when the slices were read: the file's
+`truncations`, and the chunk's `layout`, which each compaction changes. The metaserver refuses the commit if either has
+changed. Concurrent writes are no conflict, because their slices stay on top of the new ones.
 """
 
 from __future__ import annotations
@@ -130,7 +138,8 @@ class Compactor:
         totals = CompactionTotals()
         async for inode in paths.walk_files(self._metadata, root):
             totals.files += 1
-            # A file with one slice needs work only if that is inline although the file is not small.
+            # `last_slice_seq` is the number of slices that the file has ever had. A single slice needs work only if it
+            # is inline and lies beyond the first INLINE_LIMIT bytes, because such data must move to the object store.
             may_be_temporarily_inline = inode.stored_bytes <= INLINE_LIMIT < inode.size
             if inode.last_slice_seq > 1 or may_be_temporarily_inline:
                 async for index in chunk_indexes(self._metadata, inode.ino):
@@ -193,8 +202,10 @@ class Compactor:
         ino = chunk.inode.ino
         stores = self._session.stores
         sources = {stores.table.resolve(each.objects.store) for _, each in plan.removed if each.objects}
+        # Verify that the stores to be read and written are really those of this file system.
         for store_id in sorted({store, *sources}):
             await stores.check(store_id)
+        # This number becomes part of the object names, and counts how often the data has been compacted.
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
         targets = [Slice(start, end - start, self._objects.allocate(store, version)) for start, end in plan.ranges]
         may_be_committed = False
@@ -209,6 +220,7 @@ class Compactor:
                 may_be_committed = not reply.errno
             return may_be_committed
         finally:
+            # This session will not commit the new objects from now on, so unused ones can be collected as orphans.
             self._objects.release(targets)
             if not may_be_committed:
                 # Let the uploads end first, or they could create an object again after its deletion.
@@ -224,6 +236,8 @@ class Compactor:
         try:
             return await gather_or_cancel(self._copy_slice(chunk.inode, plan, target) for target in targets)
         except NotFound as error:
+            # An object may be missing because its slice was removed after the plan was made. If the file still has all
+            # the slices, data has been lost.
             current = await load_chunk(self._metadata, ino, chunk.index)
             if current is None or not set(plan.removed) <= set(current.slices):
                 return None
@@ -241,6 +255,7 @@ class Compactor:
     async def _copy_slice(self, inode: Inode, plan: Plan, target: Slice) -> Slice:
         """Upload the objects of a new slice and return it with their checksums, or return it with inline data."""
         ino = inode.ino
+        # The first INLINE_LIMIT bytes of a file may stay in the metadata for good, so a small file needs no object.
         if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
             return self._objects.inline_slice(target.offset, await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None

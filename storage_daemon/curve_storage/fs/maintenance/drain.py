@@ -7,6 +7,11 @@
 
 The metadata of files is neither read nor changed. The only state is the store table, and a change of it is refused if
 another has come first, so a crash, a second worker or a cancelled drain does no harm.
+
+The *store table* lists the object stores of a file system, each with its phase. Step 2 changes the phase from DRAINING
+to MOVED, after which reads of the store's ID go to the target. Step 3 changes it to REMOVED. A *session* is a mount or
+a maintenance process, and it *acknowledges* a version of the table by reporting that it uses no older one. Each store
+has a *marker* object, which identifies the file system that owns it.
 """
 
 from __future__ import annotations

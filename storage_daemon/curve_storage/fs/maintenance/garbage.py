@@ -2,6 +2,10 @@
 
 Each batch takes three steps: ask the metaserver what is due, delete those objects from the store, and report which
 deletions succeeded. The metaserver forgets a slice only after that report, so a crash merely repeats a deletion.
+
+A *slice* is the record of one written range of a file, and names the objects with its data. Deleted files and removed
+slices are normally *due* only after a retention period. The command that reports the deletions also removes the inodes
+that are due, and their slices then become the garbage of a later batch.
 """
 
 from __future__ import annotations
@@ -75,7 +79,8 @@ async def collect_batch(
     if not (due.garbage or due.inodes_due):
         return None
     if is_paced():
-        # Inodes are removed only between batches, and a quota directory gets ENOSPC if too many of them are waiting.
+        # A paced batch is slow, and inodes are removed only by the command at its end. A quota directory gets ENOSPC if
+        # too many of them are waiting, so reach that command as soon as possible while any are due.
         batch_size = 1 if due.inodes_due else _PACED_BATCH_SLICES
         due.garbage = due.garbage[:batch_size]
     failures = await _delete_objects(session, due.garbage, is_paced)
@@ -103,7 +108,8 @@ async def _delete_objects(
         try:
             failures |= await _delete_from_store(session, store_id, entries, is_paced)
         except CurveError as error:
-            # The version is 0 if the file system has only ever had one store.
+            # The version of the store table is 0 if the file system has only ever had one store. No other work is
+            # possible then, so the batch fails without postponing anything.
             if not session.stores.table.version:
                 raise
             # The outage of one store must not keep the others from being cleaned up.
@@ -139,7 +145,8 @@ async def _delete_from_store(
                 await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
             await stores.delete(store_id, names)
         except CurveError:
-            # Reading the marker raises during an outage. Otherwise the store refuses only some objects, so find them.
+            # Tell an outage from a refusal by reading the marker, an object that every store has. If that works, the
+            # store refuses only some objects. Find them by deleting each slice separately.
             await stores.get(store_id, MARKER_NAME, 0, 1)
             await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
     return failures

@@ -10,6 +10,15 @@ A scan needs no disk space, and its memory is limited regardless of the number o
 2. The stores are listed. An object that is not in the filter, and cannot be committed, becomes a candidate. An orphan
    that the filter wrongly contains is left for a later scan, which uses another salt.
 3. The slices are read again. A candidate to which none of them refers is an orphan.
+
+Step 3 must follow step 2. A session may commit an object after the first reading and then end, which makes that object
+a candidate. No candidate can be committed after step 2, so the second reading sees every reference that it will have.
+
+A *slice* is the record of one written range of a file, and names its objects. A *session* is the mount or maintenance
+process that uploads objects, and its ID is part of their names. A *view* is a partition's metadata as of one instant.
+
+Damaged metadata would make needed objects look like orphans. The scan therefore also looks for signs of damage, called
+*problems*, and deletes nothing if it finds any.
 """
 
 from __future__ import annotations
@@ -146,7 +155,7 @@ class _Scan:
         self._referenced = BloomFilter(filter_bytes, secrets.randbits(63))
         """The names of the objects that slices referred to in the first reading."""
         self._listed = BloomFilter(filter_bytes, secrets.randbits(63))
-        """The store ID, size and name of each listed object."""
+        """The store ID, size and name of each listed object, from which `_confirm` notices missing objects."""
         self._sessions: dict[tuple[int, int], MountSession] = {}
         """The sessions that have been looked up, by (partition number, session ID)."""
         self._report = OrphanReport([])
@@ -156,6 +165,7 @@ class _Scan:
     async def run(self) -> OrphanReport:
         """Fill `candidates`, and return a report of the objects that are kept. Raises as `collect`."""
         for number in self._partitions:
+            # A referral is the entry of the root directory that leads to a quota directory in another partition.
             for _, what in await fsck.find_missing_referrals(self._metadata, number << INO_BITS | ROOT_INO):
                 self._add_problem(what)
             async with aclosing(self._read_references(number)) as references:
@@ -211,6 +221,7 @@ class _Scan:
                     try:
                         if key == keys.SPACE:
                             usage = decode_space(value)
+                            # `total` counts shared data once, but each clone that borrows it has its own slice.
                             recorded = usage.total + usage.borrowed
                         elif (reference := _decode_reference(key, value)) and not reference.file_slice.is_hole:
                             found += reference.file_slice.length
@@ -247,7 +258,8 @@ class _Scan:
                 await view.open()
                 found = [value async for pairs in view.read([(key, key + b"\0")]) for _, value in pairs]
             self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession()
-        # An unknown session may have just started.
+        # An unknown session may have just started, so it counts as a new one, which may commit anything. A remembered
+        # session is safe to use, because what a session may commit only ever shrinks.
         return not self._sessions[number, session_id].may_commit(int(parts["number"]))
 
     async def _confirm(self, reference: _Reference) -> None:
@@ -269,6 +281,7 @@ class _Scan:
             with suppress(NotFound):
                 if await self._stores.get(objects.store, name, size - 1, 1):
                     continue
+            # The object is rightly gone if its slice has been removed since the view was opened.
             if await fsck.slice_exists(self._metadata, ino, seq, file_slice):
                 self._add_problem(f"the object {name} is missing or too short")
 

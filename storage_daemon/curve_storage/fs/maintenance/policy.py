@@ -1,14 +1,23 @@
 """Decide which slices of a chunk to compact. This module performs no I/O.
 
-A compaction rewrites a window, which is a sequence of slices with consecutive positions in the chunk's history. It
-produces one slice for each contiguous range of data, and never fills a gap with zeros. A window that contains a hole
-must start at the chunk's oldest slice, because removing the hole would otherwise expose older data.
+A *chunk* is 64 MiB of a file, and a *slice* is one written range in it. Each slice has a sequence number, and where
+slices overlap, the highest number wins. The bytes that lose are *hidden*, and the others are *visible*. A *hole* is a
+slice without data, which a truncation leaves to hide older data. An *inline* slice has its data in the metadata. That
+is only *temporary*, until a compaction moves the data to the object store, unless it is at the start of the file.
 
-Rewriting a whole chunk at every 21st write would copy hundreds of times the bytes that were written. While a chunk is
-being written, a window is therefore rewritten only if the slices and hidden bytes that this removes are worth the cost.
+A compaction rewrites slices of a *window*, which is a run of slices that are consecutive in the chunk's history. It
+produces one slice for each contiguous range of data, and never fills a gap with zeros. The new slices take the highest
+sequence numbers of the removed ones, so that later writes stay on top. For example, if the slices 5, 6 and 7 are
+merged, the result has the number 7. The file's content is unchanged only if these rules hold:
 
-A slice is one written range of a file, and a chunk is 64 MiB of that file. Bytes of a slice are *hidden* if a newer
-slice covers them. A *hole* is a slice without data, which a truncation leaves to hide older data.
+- No slice that stays may overlap the merged ones and have a number between theirs. If only 5 and 7 were merged, the
+  data of 5 would get the number 7 and could hide 6.
+- A window that contains a hole must start at the chunk's oldest slice, because removing the hole would otherwise expose
+  older data.
+
+Rewriting a whole chunk whenever it exceeds DEFAULT_THRESHOLD slices would copy hundreds of times the bytes that were
+written. While a chunk is being written, a window is therefore rewritten only if the slices and hidden bytes that this
+removes are worth the cost.
 """
 
 from __future__ import annotations
@@ -99,11 +108,14 @@ def choose(
     hidden = _data_bytes(slices) - visible
     in_use = {seq for _, _, (seq, _) in extents}
     unused = [(seq, each) for seq, each in slices if seq not in in_use]
+    # Removing unused slices writes nothing, so it is the fallback whenever a rewrite is not possible.
     drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
     shared_bytes = sum(each.length for seq, each in slices if seq in shared)
+    # A full rewrite would free at most `hidden` bytes, and store up to `shared_bytes` a second time.
     if shared_bytes and hidden <= min(shared_bytes, visible) and len(slices) <= _MAX_SLICES_WHILE_SHARED:
         return drop_unused or _choose_among_unshared(slices, conditions, max_bytes, shared)
     fragmented = len(slices) > conditions.threshold
+    # A chunk that is being written will soon have new hidden bytes, so far more of them are tolerated there.
     if conditions.idle or conditions.short_of_space:
         wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible
     else:
@@ -119,6 +131,7 @@ def choose(
         plan = _rewrite(slices)
     elif fragmented:
         plan = _rewrite(_worthwhile_window(slices, visible, hidden))
+    # Nothing needs merging, but inline data may still have to move to the object store.
     if plan is None and (conditions.idle or conditions.too_much_inline):
         plan = _rewrite(_inline_window(slices), move_inline=True)
     return drop_unused if plan is not None and plan.rewritten_bytes > max_bytes else plan
@@ -163,8 +176,11 @@ def _overlay(slices: Sequence[NumberedSlice]) -> ExtentMap[NumberedSlice]:
 
 def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: int) -> Sequence[NumberedSlice]:
     """Return the longest window that ends at the newest slice and removes enough to justify rewriting it."""
+    # Try the whole chunk first. It is the only window here that may contain holes.
     if _is_worthwhile(len(slices) - len(_data_ranges(_overlay(slices))), hidden, visible):
         return slices
+    # Otherwise extend the window backwards, one slice at a time. `total` is the sum of the lengths of its slices, and
+    # `covered` is the size of their union, which a rewrite would copy.
     starts: list[int] = []
     ends: list[int] = []
     total = covered = best_count = 0
@@ -187,6 +203,7 @@ def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: in
 
 
 def _is_worthwhile(removed_slices: int, freed_bytes: int, rewritten_bytes: int) -> bool:
+    """Return whether a rewrite gains enough. For example, merging 11 adjacent slices into one may copy 480 KiB."""
     return removed_slices * _BYTES_PER_REMOVED_SLICE + freed_bytes >= rewritten_bytes
 
 
@@ -202,21 +219,28 @@ def _inline_window(slices: Sequence[NumberedSlice]) -> Sequence[NumberedSlice]:
 
 
 def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> Plan | None:
-    """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing."""
-    # Use the larger limit only if the usual one finds nothing to improve.
+    """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing.
+
+    The window is divided into groups of slices that overlap or touch. Groups do not overlap each other, so each can be
+    rewritten or left alone by itself, whatever their sequence numbers are. A plan consists either of whole groups, or
+    of the oldest slices of one group that is too large for a single command.
+    """
+    # The oldest _USUAL_WINDOW slices of a large group may all be separate, and be joined only by newer ones. They
+    # cannot be merged then, so try again with as many slices as a command may have.
     for limit in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
         removed: list[NumberedSlice] = []
-        # Groups do not overlap each other, so each can be rewritten or left alone by itself.
         for group in _adjoining_groups(window):
+            # The plan is full. This also keeps a group that must be cut short from joining earlier groups.
             if removed and len(removed) + len(group) > _USUAL_WINDOW:
                 break
+            # A group that is cut short may fall apart without its newer slices. A whole group yields itself.
             for part in _adjoining_groups(group[:limit]):
                 _, first = part[0]
                 # A slice that stands alone gains nothing, unless it is a hole or must leave the metadata.
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
-            # The oldest part of a group must be rewritten alone. With a sequence number from another group, the result
-            # could hide the newer slices of its own.
+            # If this group was cut short, add no later groups either. The new slices take the highest of all removed
+            # numbers, so one could get a number from another group and hide the newer slices that stay in this one.
             if removed and len(group) > limit:
                 break
         if removed:

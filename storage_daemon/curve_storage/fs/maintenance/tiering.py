@@ -1,7 +1,8 @@
 """Move files that have not changed for a long time to the cold store.
 
-A move is a compaction that replaces each slice with an equal one, so mounts and their caches do not notice it. Reading
-a file does not move it back, and new writes to it go to the regular stores.
+The cold store is an optional, cheaper object store. A move is a compaction that replaces each slice (the record of a
+written range) with an equal one whose objects are in that store, so mounts and their caches do not notice it. Reading a
+file does not move it back, and new writes to it go to the regular stores.
 
 A snapshot keeps the original objects until it is deleted. Data that a clone has borrowed stays for as long as it is
 shared, because every clone would otherwise get its own copy.
@@ -52,7 +53,9 @@ async def move_unchanged(
             current = session.stores.table
             movable = []
             for seq, each in chunk.slices:
+                # `resolve` leads from a drained store to the one that has its objects now.
                 if each.objects and current.resolve(each.objects.store) != current.cold:
+                    # `origin` is set if the objects were written for another file, of which this one is a clone.
                     is_borrowed = each.objects.origin and seq in chunk.shared
                     if not is_borrowed:
                         movable.append((seq, each))

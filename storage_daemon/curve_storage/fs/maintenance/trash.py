@@ -2,6 +2,11 @@
 
 Every removed name is one entry. A directory tree is restored by undoing the removals below its path. All functions
 raise CurveError if the cluster is unavailable.
+
+The trash does not record which removals belong together. A *deletion*, such as one `rm -r`, is therefore inferred: it
+is a run of entries without a long pause between them. The user can instead give its first and last entry by their IDs.
+An *item* is an entry together with its path. A deleted quota directory is a single entry that stands for all its
+contents. To *purge* an entry is to delete it permanently.
 """
 
 from __future__ import annotations
@@ -143,6 +148,7 @@ def find_deletion(
         items = last_deletion(items, max_gap)
         _check_start_is_known(items, path)
         return items
+    # Start at the entry `first_id`. The user has said where the deletion began, so pauses no longer matter.
     items = items[len(select(items, path, first_id)) - 1 :]
     if last_id is None:
         _check_end_is_known(items, path)
@@ -161,7 +167,9 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     whole_quota_dirs: set[int] = set()
     left_out: set[int] = set()
     for item in reversed(items[_find_start(items, max_gap) :]):
-        # A quota directory comes back as it was when it was deleted, without the files that it had lost before.
+        # Going from the newest item to the oldest, leave out three kinds: a file that a quota directory had lost before
+        # it was deleted as a whole, an older item with the same path as a chosen one, and the contents of a directory
+        # that was left out. A directory is removed after its contents, so it is seen before them here.
         if item.entry.quota_dir in whole_quota_dirs or item.path in chosen or item.entry.parent in left_out:
             left_out.add(item.entry.ino)
         else:
@@ -194,7 +202,8 @@ async def find_purged(
     items = select(items, path, last_id)
     first = items[_find_start(items, max_gap)] if first_id is None else select(items, path, first_id)[-1]
     start = items.index(first)
-    # Whoever chose `first_id` has ruled out the entry before it, but could not see the purged ones in between.
+    # A purged entry may belong to the deletion if it is newer than `first`, or at most `gap` seconds older. The item
+    # before `first` is known not to belong to it, so the gap does not reach back beyond that item.
     gap = min(max_gap, _seconds_between(items[start - 1].entry, first.entry)) if start else max_gap
     # A quota directory comes back as it was when it was deleted, whatever its own trash has lost.
     whole = {each.entry.ino for each in items[start:] if each.entry.is_quota_dir}
@@ -229,6 +238,7 @@ def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
     Restoring those is harmful. For example, SQLite rolls back a committed transaction if its journal reappears.
     """
     files = [each.entry for each in items if not each.entry.is_directory and each.path != path]
+    # The files were in use if the first removal came less than _IN_USE_NS after the last write to any of them.
     if files and min(each.time for each in files) < max(each.mtime for each in files) + _IN_USE_NS:
         raise FailedPrecondition(
             "cannot tell where the deletion began: the files were in use, so some of them may be journals or lock "
@@ -265,6 +275,7 @@ async def _check_paths_are_free(
                 existing = await paths.resolve(metadata, str(path))
         if existing is None:
             missing.add(path)
+        # Only an ordinary directory can be merged with an existing one. Its contents are checked by their own items.
         elif item.entry.is_quota_dir or not (item.entry.is_directory and existing.is_directory):
             raise AlreadyExists(
                 f"nothing was restored, because {str(path)!r} exists again",
@@ -331,7 +342,8 @@ async def restore(
 
 async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: RestoreTrash) -> int:
     """Send the command that restores an entry, and return its errno."""
-    # A name in the root must first be assigned to the entry's partition. EREMOTE means that this was undone.
+    # Names in the root must be unique across all partitions, so a quota directory's name is first assigned to its
+    # partition. EREMOTE means that another client has undone the assignment since, and both steps are repeated.
     needs_name = entry.is_quota_dir and command.parent == ROOT_INO
     refusal = errno.EREMOTE
     try:

@@ -4,6 +4,17 @@ The result is the same on every replica, because it depends only on the stored k
 
 A command comes from an administrator or from a session, which is a mount or a maintenance worker. An administrator's
 commands are idempotent. A session's commands are not, so their replies are cached for retries (see `sessions`).
+
+A command runs on a `Partition`, which buffers its changes, so a failed one is undone by dropping that object. The
+partition's clock counts milliseconds, and only commands advance it.
+
+Two kinds of lease can block a command, whose sender then waits for the lease to end and tries again:
+
+- A *write lease* lets one mount change some inodes locally, and send the changes later as batches of its *journal*. A
+  conflict is raised as soon as the command reads such an inode. An expired write lease is *reinstated* to keep other
+  mounts away while its late journal waits for a read lease. See `ops.leases`.
+- A *read lease* lets mounts cache inodes. It blocks only changes, so it is checked after the command has run, when
+  those are known. See `ops.read_leases`.
 """
 
 from __future__ import annotations
@@ -137,7 +148,8 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
         return CommandOutcome(encode(Reply()), partition.changes(), ranges=(all_keys,))
     if isinstance(command, ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
-    # Even if this partition has been imported completely, others may be missing.
+    # Formatting must not report success for the target of an import. Even if this partition has been imported
+    # completely, others may be missing.
     if isinstance(command, FormatPartition) and partition.get(keys.IMPORT) is not None:
         return CommandOutcome(encode(Reply(errno.EEXIST)), {})
     if isinstance(command, FormatPartition) and not partition.exists:
@@ -192,7 +204,9 @@ def _run_for_session(
     is_duplicate = result is not None
 
     if result is None:
-        # A request to resume that itself ends a long silence says nothing about the writes staged during that time.
+        # A mount becomes overdue when it was out of contact for so long that its unsent writes are too old to apply.
+        # With `resume`, it declares that it has discarded them. If this very command ends another long silence, the
+        # declaration does not cover the writes of that time, and the mount stays overdue.
         if isinstance(command, RenewSession) and command.resume and not was_silent:
             session.overdue = False
         # Read leases are checked after the command has modified the session, so keep a copy for the rollback.
@@ -208,6 +222,8 @@ def _run_for_session(
             if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
+        # A reply is normally cached under the FUSE request ID, but must not be if another command with that ID will
+        # follow. A command without such an ID is cached under its own sequence number, which is always safe.
         if reply.leased is not None:
             session.cache_conflict(header, result)
         elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
@@ -363,16 +379,19 @@ def _execute_mount_command(
     if isinstance(command, (RenewSession, RenewMaintenance)):
         session.oldest_object = max(session.oldest_object, command.oldest_object)
     elif isinstance(command, (Write, Append, Compact)):
-        # The session has given up on this command, and its objects may have been deleted as orphans.
+        # The session has since promised to commit no object with a number below `oldest_object`. It has therefore given
+        # up on this command, and the objects may have been deleted as orphans.
         added = command.added if isinstance(command, Compact) else command.slices
         if any(each.objects and each.objects.number < session.oldest_object for each in added):
             fail(errno.ESTALE)
     if isinstance(command, MaintenanceCommand):
         return _execute_maintenance_command(partition, session, session_id, command)
     # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
-    # that journal would be rejected.
+    # that journal would be rejected. `InvalidateInodes` is exempt, because it is sent between the rejection of a
+    # journal and its release.
     if not isinstance(command, InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
+    # A snapshot of several partitions briefly freezes them all, so that it sees them at the same instant.
     if partition.state.captures and command.traits.changes is not Changes.NOTHING:
         snapshot_pages.check_not_frozen(partition)
     # The mount was out of contact for so long that its staged writes are too old to be applied.
@@ -401,8 +420,8 @@ def _execute_mount_command(
         case AcquireLease():
             return leases.acquire_lease(partition, session, session_id, command)
         case ReleaseLeases():
-            # Earlier data processes are fenced, and their journals are forgotten here. Nothing else refers to their
-            # uncommitted objects.
+            # A new data process sends this after it has recovered the journals of its predecessors. Those are fenced,
+            # so their remaining objects can never be committed, and may be deleted as orphans.
             session.oldest_generation = session.generation
             read_leases.release(partition, session_id)
             return leases.release_leases(partition, session)
@@ -430,6 +449,7 @@ def _execute_mount_command(
         case RenewSession():
             if command.limit:
                 sessions.register_mount(partition, session_id, command)
+            # Keep the deleted files that the mount still has open. `peek` tests that without recalling a lease.
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
                     gc.retain_open(partition, partition.inode(ino), session_id)
@@ -443,7 +463,8 @@ def _execute_mount_command(
                 gc.record_close(partition, partition.inode(command.ino), session_id)
             return Reply()
         case EndSession():
-            # The read leases of an evicted mount must expire instead, because it may still be using them.
+            # This is not part of `_end_session`, which also serves evictions. An evicted mount may still be using its
+            # read leases, so those must expire instead.
             read_leases.release(partition, session_id)
             return _end_session(partition, session, session_id)
         case _:

@@ -1,6 +1,16 @@
 """Check the consistency of a partition's metadata, for `curve fs fsck` and before an import.
 
 The check is read-only and needs about 20 bytes of memory per inode, and 200 bytes per shared slice.
+
+It recomputes every counter from the keys that it summarizes, and checks each index against what it indexes. The kinds
+of keys are listed in `keys`. These terms are used:
+
+- A *slice* is the record of one written range of a file. Its data is in objects or *inline*, in the record itself.
+- A *shared* slice has a further record, which counts the files and the snapshots that refer to it. A snapshot's
+  reference is a *hold*. One quota directory owns the data, and the clones in others *borrow* it.
+- *Garbage* is a removed slice whose objects have yet to be deleted.
+- The *listing index* has a directory's entries by their position in listings, instead of by name.
+- A *referral* is an entry of the root directory whose inode is in another partition.
 """
 
 from __future__ import annotations
@@ -75,6 +85,7 @@ def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tupl
             first, second, seq = keys.unpack(key, 3)
             if kind != keys.SHARED:
                 file_slice = slices.decode_slice(value)
+            # A file still has this slice, so it is found among the SLICE keys.
             elif (record := sharing.decode(value)).files:
                 continue
             else:
@@ -293,6 +304,7 @@ class _ConsistencyCheck:
         yield from self._check_inode_exists(key, value)
         ino, _, seq = keys.unpack(key, 3)
         file_slice = slices.decode_slice(value)
+        # Only inline and shared slices add to these totals. `has_shared` is set by the partition's first snapshot.
         if file_slice.is_hole or not (file_slice.data or self._partition.state.has_shared):
             return
         if (inode := _read_inode(self._partition, ino)) is None:
@@ -305,7 +317,8 @@ class _ConsistencyCheck:
         if not self._partition.state.has_shared:
             return
         record = sharing.find(self._partition, shared_key := sharing.key_of_slice(ino, seq, file_slice))
-        # Compaction can store an inline slice again whose data has already moved to the record.
+        # A record has inline data only after its file has removed the slice. If the file has an equal slice
+        # nevertheless, a compaction has stored it again, and it does not count as a reference.
         if record is not None and not record.file_slice.data:
             self._file_references[shared_key] += 1
             if record.quota_dir != inode.quota_dir:
@@ -326,6 +339,7 @@ class _ConsistencyCheck:
             self._space[page.quota_dir].snapshot_metadata += len(value)
             references = [reference for reference, _ in snapshot_pages.references(page.items)]
         else:
+            # A CAPTURED key has the snapshot's ID, followed by the key of the shared slice.
             references = [] if value == sharing.NOT_HELD else [key[9:]]
         for reference in references:
             self._snapshot_references[reference] += 1

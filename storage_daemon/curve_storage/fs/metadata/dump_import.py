@@ -1,4 +1,8 @@
-"""Fill a new partition from a dump. The partition's state is in the last page, so it exists only once complete."""
+"""Fill a new partition from a dump. The partition's state is in the last page, so it exists only once complete.
+
+A dump is a copy of a partition's keys and values, which arrives in several pages. Each import has an ID, its `attempt`.
+The first page stores that under the IMPORT key, so that the pages of two imports are never mixed.
+"""
 
 from __future__ import annotations
 

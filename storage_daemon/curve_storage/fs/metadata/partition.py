@@ -3,6 +3,16 @@
 A `Partition` reads from the key-value store and buffers every write. It also keeps the books that all operations share:
 it checks write leases when an inode is read, charges the quotas, and updates the space usage. `changes` returns the
 result for the caller to store. A request that fails just drops its `Partition`.
+
+A *write lease* is one mount's temporary, exclusive right to change certain inodes locally. It sends those changes
+later, from its *journal*. Each inode stores the ID of its last lease, which is live while `PartitionState.leases` has
+that ID. A *session* is the record of one mount.
+
+Part of a quota can be *promised* to mounts for changes that they have acknowledged but not yet sent: as the *share* of
+a lease, or as a *reservation* for staged writes. Other requests cannot use that part.
+
+Quotas and space usage are separate books. A quota counts only the files that have a name or are open. The space usage
+counts all stored bytes, including overwritten and deleted data and what snapshots keep.
 """
 
 from __future__ import annotations
@@ -104,7 +114,8 @@ class Partition:
         lease: The lease that new inodes belong to, or 0.
         unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
         reserving_session: The session whose quota reservation this request may use, or 0.
-        removes_xattrs: Whether the request has removed an extended attribute.
+        removes_xattrs: Whether the request has removed an extended attribute. An inode that uses no space now may then
+            have used some before.
     """
 
     def __init__(
@@ -177,6 +188,7 @@ class Partition:
         """Return an inode, or None if it does not exist. Raises LeaseConflictError if a mount's lease blocks access."""
         inode = self._inodes.get(ino)
         if inode is None and (inode := self.peek(ino)) is not None:
+            # `self.lease` is 0 except while a journal is applied, so this normally tests for any lease ID.
             if inode.lease != self.lease:
                 self._check_lease(inode)
             self._inodes[ino] = inode
@@ -307,7 +319,9 @@ class Partition:
                 return
             if checked and quota_dir.in_trash and (size > 0 or files > 0):
                 fail(errno.ESTALE)
-            # Acknowledged writes must not fail here. In a directory without a byte limit, they have no reservation.
+            # Too many deleted files stop a directory from growing. That must not fail writes that a mount has already
+            # acknowledged. Under a byte limit, their reservation has cleared `checked` above. Without one they have no
+            # reservation, so there only new files are refused.
             limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
             if checked and limited and self.has_too_much_deleted(quota_dir):
                 fail(errno.ENOSPC)
@@ -324,6 +338,8 @@ class Partition:
         usage.files += files
         if checked and size > 0 and usage.bytes > MAX_QUOTA_USAGE:
             fail(errno.ENOSPC)
+        # This is what remains after the change. A limit applies only to a figure that grows, so that a request can
+        # always reduce the usage of an exceeded quota.
         free_bytes = usage.max_bytes - usage.bytes if size > 0 and usage.max_bytes else MAX_INT64
         free_files = usage.max_files - usage.files if files > 0 and usage.max_files else MAX_INT64
         if not checked or free_bytes == free_files == MAX_INT64:
@@ -401,7 +417,8 @@ class Partition:
     def store_inodes(self) -> None:
         """Store the changed inodes, and add the usage that follows from them to `space_changes`."""
         for ino, inode in self.inodes.items():
-            # Preallocation leaves nothing for garbage collection.
+            # An inode that no quota is charged for counts as deleted instead. Its preallocated ranges are left out,
+            # because they leave nothing for garbage collection.
             is_charged = inode.links > 0 or inode.open_unlinked
             self._count_deleted(inode, None if is_charged else inode.used_bytes + inode.xattr_bytes)
             self._count_space(inode, deleted=False)

@@ -1,4 +1,13 @@
-"""Answer read-only queries from the leader's applied state. The size and cost of every reply are bounded."""
+"""Answer read-only queries from the leader's applied state. The size and cost of every reply are bounded.
+
+A mount also runs `execute_in` on its local copy of the inodes for which it holds a *write lease*, the exclusive right
+to change them locally. The metaserver's copy of such an inode may be out of date. `Partition.inode` and
+`Partition.find` therefore raise a conflict, after which the client recalls the lease and asks again, whereas
+`Partition.peek` ignores it.
+
+A *slice* is the record of one written range of a file, within a *chunk* of 64 MiB. A *referral* is an entry of the root
+directory whose inode is in another partition, where the client repeats its request.
+"""
 
 from __future__ import annotations
 
@@ -172,6 +181,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
             return WatchReply()
+        # As with `WatchLease`, this only validates the query, and the service sends the real reply.
         case WatchInvalidations():
             return InvalidationsReply()
         case GetLock():
@@ -283,6 +293,7 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
     start = keys.key(keys.POSITION, query.ino, query.after + 1)
     end = keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
+        # A value of the listing index is the entry's inode number, followed by its name.
         ino = int.from_bytes(value[:8])
         # The inode of a referral is in another partition, so the client gets only its number.
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
@@ -316,6 +327,7 @@ def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
         try:
             # Asking for one more entry than there are makes the reply set `is_last`.
             listing = _list_directory(partition, ListDirectory(inode.ino, 0, inode.entries + 1))
+        # The mount only prefetches these listings, which is no reason to recall a lease.
         except LeaseConflictError:
             continue
         target_bytes += sum([len(each.inode.target) for each in listing.entries])

@@ -7,6 +7,14 @@ then, and a command with a lower number is rejected as a delayed duplicate.
 A new process does not know its predecessor's numbers, but the kernel resends unanswered FUSE requests with their
 original IDs. Replies are therefore cached by that request ID. The replies to earlier processes are kept until the
 current process reports that no such request remains (`RequestHeader.settled`).
+
+A *session* is the record that a partition keeps for one mount or maintenance process. The *generation* numbers the
+mount's data processes, and a command from a newer one fences all earlier ones. The *partition's clock* counts
+milliseconds, and only commands advance it. A *lease* lets a mount change inodes locally, and send the changes later
+from its *journal*.
+
+Sessions also record how long a mount has been out of contact, which of its objects it may still commit, and when it
+last reported its open files. Garbage collection and the search for orphaned objects rely on the last two.
 """
 
 from __future__ import annotations
@@ -37,6 +45,8 @@ class MountSession(msgspec.Struct, array_like=True):
     """The state that a partition keeps for one mount.
 
     Attributes:
+        generation: The generation of the newest data process that has sent a command.
+        low: The lowest sequence number whose reply that process may still need.
         last_seen: The time of the mount's last command, on the partition's clock.
         replies: Cached replies by request ID or, for commands without one, by the negated sequence number.
         ended: Whether the mount has ended. The record is kept so that no delayed command takes effect.
@@ -103,6 +113,7 @@ class MountSession(msgspec.Struct, array_like=True):
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
         self.generation = header.generation
         self.last_seen = clock
+        # Look the replies up before the cache is pruned, which may remove them.
         cached = self.replies.get(_cache_key(header))
         # A lease conflict is cached only under the sequence number, even if the command has a request ID.
         same_attempt = self.replies.get(-header.number)
@@ -140,7 +151,8 @@ class OpenSession(msgspec.Struct, array_like=True):
 
     Attributes:
         last_report: When the mount last finished reporting its open, unlinked files.
-        reported_until: The time of the report before that. The last report has covered all files unlinked earlier.
+        reported_until: The time of the report before that. A report takes time, and may miss a file that is unlinked
+            meanwhile. But the last one began after this time, so it has covered all files that were unlinked earlier.
         stores_version: The version of the store table that the session has acknowledged.
     """
 

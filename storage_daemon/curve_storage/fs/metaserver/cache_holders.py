@@ -7,6 +7,14 @@ its node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes 
 
 Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
 covers the replies of its predecessor, because these are linearizable and a mount counts from before its request.
+
+HOLD_SECONDS is the time for which a kernel may cache a reply, plus a margin. The kernel caches an inode's *attributes*
+and the *names* that lead to it separately. Every change invalidates the attributes, but only some, such as a rename,
+invalidate the names. A mount waits for a thread if that thread has received a reply about the inode, but has not yet
+run to put it into the kernel's cache. The mount reports such inodes as *unfinished*.
+
+A mount with a *write lease* changes inodes locally, and answers its kernel without asking the leader. When the lease
+ends, the leader does not know what that kernel has cached, so the mount holds the lease's whole quota directory.
 """
 
 from __future__ import annotations
@@ -41,6 +49,7 @@ MAX_HELD_INODES: Final = 32768
 """A mount that receives more inodes than this within HOLD_SECONDS counts as holding all of them."""
 _MAX_INODES_PER_POLL: Final = 16384
 _UNFINISHED_POLL_TIMEOUT: Final = 0.02
+"""Seconds that a poll lasts while invalidations are unfinished. The mount needs its next poll to acknowledge them."""
 
 PollCallback = Callable[[InvalidationsReply], None]
 
@@ -60,6 +69,7 @@ class _Change:
     def quota_dirs(self) -> dict[int, int]:
         """The quota directory of each changed inode that existed before the command and still does."""
         inodes = [decode_inode(value) for value in self._encoded.values() if value is not None]
+        # `change` counts the commands that have changed an inode, including the one that created it.
         return {inode.ino: inode.quota_dir for inode in inodes if inode.change > 1}
 
 
@@ -70,6 +80,9 @@ class _Invalidation:
     Attributes:
         sender: The session that sent the command.
         deadline: The monotonic time after which the command's reply no longer waits for the mount.
+        number: Its position among the invalidations of this leader, by which the mount acknowledges it.
+        timer: Ends the wait if the mount does not acknowledge it.
+        waiting: The callbacks of the replies that wait for it.
     """
 
     number: int
@@ -83,7 +96,14 @@ class _Invalidation:
 class _Holder:
     """What one mount's kernel may have cached. Times are monotonic.
 
-    The sets have two generations, which `age` replaces every HOLD_SECONDS. That is cheaper than a time for each inode.
+    The sets have two generations, which `age` replaces every HOLD_SECONDS. An inode therefore stays for between one and
+    two such periods. That is cheaper than a time for each inode.
+
+    Attributes:
+        until: The time at which the last of the mount's holds runs out.
+        everything_until: The time until which the mount holds all inodes, because it has too many to track.
+        attributes, names: The inodes whose attributes and whose names it holds, with the newer generation first.
+        invalidations: The invalidations that it has not acknowledged, by their numbers.
     """
 
     def __init__(self) -> None:
@@ -107,10 +127,10 @@ class _Holder:
             self.invalidated.clear()
 
     def is_affected(self, change: _Change, now: float) -> bool:
-        """Return whether the kernel may hide a change.
+        """Return whether the mount's kernel may go on using cached data that a change has made stale.
 
-        It can also do so through an earlier change of the same inodes. For example, a new directory is hidden until the
-        kernel has dropped the directory that had its name before.
+        That includes inodes with an unacknowledged invalidation from an earlier change. For example, the kernel does
+        not see a new directory until it has dropped the directory that had the same name before.
         """
         return now < self.until and (
             now < self.everything_until
@@ -180,7 +200,9 @@ class CacheHolders:
         now = self._now()
         session = header.session
         if header.cached and isinstance(outcome.result, bytes):
-            # The mount has answered its kernel from its leases without asking. Inodes can also leave a lease singly.
+            # First record what the sender itself may have cached. It has answered its kernel from its leases without
+            # asking. A batch of its journal can take single inodes out of a lease, so it holds those that the batch has
+            # changed. If a lease has ended, it holds the whole quota directory.
             sender = self._hold(session, change.inos if isinstance(command, ReplayJournal) else ())
             for quota_dir in outcome.ended_leases:
                 sender.quota_dirs[quota_dir] = sender.until
@@ -190,7 +212,8 @@ class CacheHolders:
             self._holders[session].until = 0.0
             for number in list(self._holders[session].invalidations):
                 self._finish(self._holders[session], number, "acknowledged")
-        # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
+        # A retry changes nothing, but the invalidations of its first attempt may be outstanding, and it must wait for
+        # those. An administrator has no session by which retries are recognized, so each of its commands may be one.
         may_be_retry = outcome.is_duplicate or not session
         # No other mount has cached a leased inode, and a compaction changes nothing that a kernel caches.
         is_visible = bool(change.inos) and not (outcome.is_leased or isinstance(command, Compact))
@@ -228,6 +251,8 @@ class CacheHolders:
         """
         # The numbers of another leader's invalidations mean nothing here.
         received = query.number if query.term == self._term else 0
+        # `late` has inodes that the kernel has cached only just now. Even if it is empty, `_hold` extends
+        # `holder.until`, which lets `_acknowledge` keep waiting for the unfinished invalidations.
         if query.late or (received and query.unfinished):
             self._hold(session, query.late)
         holder = self._holders.get(session)
@@ -245,7 +270,8 @@ class CacheHolders:
         blocked = set(query.unfinished)
         for invalidation in list(holder.invalidations.values()):
             if not (blocked.isdisjoint(invalidation.change.inos) and blocked.isdisjoint(invalidation.change.names)):
-                # An earlier change of the same inode can hide a later one. See `_Holder.is_affected`.
+                # This one is unfinished. Later invalidations of any of its inodes must wait as well, because the kernel
+                # may not see those changes before this one. See `_Holder.is_affected`.
                 blocked.update(invalidation.change.inos)
                 invalidation.timer.cancel()
                 invalidation.timer = self._expire_at(

@@ -1,4 +1,8 @@
-"""Serve point-in-time views of a partition, which snapshots, `curve fs dump` and `curve fs fsck` read page by page."""
+"""Serve point-in-time views of a partition, which snapshots, `curve fs dump` and `curve fs fsck` read page by page.
+
+The client chooses the ID of a view. Views exist only in this process, so after a change of the leader the client gets
+ESTALE and must start again. `ExportPage` reads a whole partition, and `ReadView` reads chosen key ranges.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ class ExportViews:
 
         The request for the first page opens the view (see `ExportPage`). Errors of the database are propagated.
         """
+        # `after` is the last key that the client has: empty for the first page, and None to close the view.
         if query.after is None:
             self._close(query.view)
             return ExportReply()

@@ -5,6 +5,10 @@ written before the kernel gets its reply. The file is never synced; fsync waits 
 
 The entries up to the first corrupt one are valid. Each checksum is seeded with the mount, the lease and the entry's
 offset, so stale data from another file or position is never accepted.
+
+A lease is a mount's temporary, exclusive right to change certain inodes locally and to send the changes later. The
+mount's next data process reads the journal for two purposes: it sends the changes that the metaservers lack, and it
+answers the requests that the kernel resends with the recorded replies.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ class Journal:
         self.path = path
         self.size = 0
         self._file = -1
+        # The last three parts of the path identify the mount and the lease.
         self._seed: int = crc32c("/".join(path.parts[-3:]).encode())
 
     def _checksum(self, body: bytes | memoryview, at: int) -> int:
@@ -69,6 +74,7 @@ class Journal:
         while at + _HEADER.size <= len(data):
             length, checksum = _HEADER.unpack_from(data, at)
             body = data[at + _HEADER.size : at + _HEADER.size + length]
+            # No entry is empty, so a length of 0 means a range of zeros instead of a header.
             if not length or len(body) < length or self._checksum(body, at) != checksum:
                 _log.warning(
                     "a write-behind journal has a truncated or corrupt entry; the rest of the journal is not sent",
@@ -80,7 +86,7 @@ class Journal:
         return entries
 
     def truncate(self, count: int) -> None:
-        """Remove all entries after the first `count`."""
+        """Remove all entries after the first `count`, because the metaserver has rejected them."""
         data = self.path.read_bytes()
         size = 0
         for _ in range(count):

@@ -1,7 +1,19 @@
 """The client side of one lease: changes are applied locally, appended to a journal and sent in batches.
 
-A lease ends when another mount needs one of its inodes, after two idle seconds, or when it uses too much memory. See
+A lease is a mount's temporary, exclusive right to change certain inodes. The *journal* is a local file with those
+changes, which survives a crash of the data process. The *grant* says how much quota the changes may use. See
 `fs.metadata.ops.leases` for the server side.
+
+A lease goes through these states:
+
+1. It is *valid* for LEASE_VALID_SECONDS after each renewal, and only then serves commands and queries. Every batch is
+   also a renewal, so an empty one is sent if there are no changes.
+2. It is *ending* once another mount needs one of its inodes (a *recall*), after two idle seconds, or when it uses too
+   much memory. The rest of the journal is sent, and the last batch releases the lease.
+3. It is *finished* when that batch has been applied, or the journal has been rejected.
+
+The journal can outlive the lease, because it also holds the replies to FUSE requests. If this process stops before the
+kernel has a reply, the kernel resends the request, and the next process must answer it without repeating it.
 """
 
 from __future__ import annotations
@@ -181,8 +193,10 @@ class HeldLease:
         """The number of journal entries that the metaserver has applied."""
         self._unsent_size = 0
         self._spent_bytes = self._spent_files = 0
+        """The quota that all changes under this lease have used. It must stay within `_grant`."""
         self._grant = LeaseGrant(lease_id)
         self._renewed = float("-inf")
+        """The monotonic time at which the last successful renewal was sent."""
         self._used = self._now()
         self._pending_requests = 0
         """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
@@ -252,6 +266,7 @@ class HeldLease:
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
+        # A change of content examines the file's slices, so the local copy must have all of them.
         elif journaled.changes_content(command) and (
             not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
         ):
@@ -262,10 +277,13 @@ class HeldLease:
         inodes = partition.inodes
         size = partition.added_bytes
         files = partition.added_files
+        # Failures are raised. An errno in the reply means that the command needs several steps, as a large truncation
+        # does, and such a command is left to the metaserver.
         if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
             return None
         if files > 0 and self._spent_files + files > self._grant.files:
             return None
+        # The command has changed nothing, so there is nothing to journal.
         if not inodes:
             return reply
         entry = JournalEntry(request_id, command, encode(reply), list(inodes))
@@ -292,6 +310,7 @@ class HeldLease:
         self._queue(entry, size)
         self._used = self._now()
         for ino in entry.inos:
+            # The command has taken the inode out of the lease, by releasing it or by removing its last name.
             if ino not in self.inodes.by_ino:
                 self.leaving[ino] = self._applied + len(self._unsent)
         if entry.request_id:
@@ -389,7 +408,8 @@ class HeldLease:
         reply = await self._context.send(
             ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
         )
-        # The journal is also lost if the metaserver no longer has a record of it.
+        # A metaserver that no longer has a record of the journal ignores the changes without an errno, and reports the
+        # journal as closed. That is the normal reply to the last batch, but for any other it means a loss.
         if reply.errno or (changes and not last and not reply.journal_open):
             return await self._handle_rejection()
         self._unsent_size -= sum([each.size for each in self._unsent[:count]])
@@ -398,6 +418,7 @@ class HeldLease:
         self.leaving = {ino: entries for ino, entries in self.leaving.items() if entries > self._applied}
         if last:
             self._finish()
+        # The batch was applied, but the lease has expired or the metaserver declines to renew it.
         elif reply.grant is None:
             self.end()
         else:
@@ -439,7 +460,8 @@ class HeldLease:
         self._context.on_lost(inos)
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
             await self._context.send(InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
-        # Once the lease is released, the next data process takes every entry in the journal as applied.
+        # Cut the rejected entries off before the lease is released. Afterwards, `recover` in the next data process
+        # would take every entry in the journal as applied.
         with suppress(OSError):  # A failed disk must not block the mount.
             self.journal.truncate(self._applied)
         await self._context.send(ReplayJournal(self.id, self._applied, [], last=True))
@@ -479,6 +501,8 @@ class HeldLease:
         # An empty batch asks how many entries the metaserver has applied.
         reply = await self._context.send(ReplayJournal(self.id, 0, []))
         self.ending = True
+        # If the earlier process has released the lease, it has sent the whole journal, or has cut off what was
+        # rejected.
         self._applied = reply.applied if reply.journal_open else len(entries)
         for entry in entries[self._applied :]:
             self._queue(entry, 0)

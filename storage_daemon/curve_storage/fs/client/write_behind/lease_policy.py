@@ -1,4 +1,9 @@
-"""Decide when a mount requests a lease: while it changes many names in directories that no other mount uses."""
+"""Decide when a mount requests a lease: while it changes many names in directories that no other mount uses.
+
+A lease lets a mount change a directory locally, but any other mount that needs the directory must first *recall* the
+lease and wait. Two kinds of delay therefore follow a recall: a short *pause*, in which no directory is leased, and a
+*backoff* for the recalled directory, which lasts 0.5, 2, 8, 32, 128 and at most 320 seconds.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +18,7 @@ BACKOFF_FACTOR: Final = 4
 """The factor by which a directory's time without a write lease grows each time that another mount needs it again."""
 _MAX_BACKOFF: Final = 320.0
 _SHORT_BACKOFF: Final = 1.0
+"""Seconds without a lease after one was of no use, or after another mount has needed its quota."""
 _PAUSE_AFTER_RECALL: Final = 0.2
 """Seconds without any new lease after a recall, so that the other mount can get all the inodes that it needs."""
 _MAX_TRACKED_DIRECTORIES: Final = 4096
@@ -33,6 +39,7 @@ class LeasePolicy:
 
     def should_acquire(self, directory: int, now: float) -> bool:
         """Return whether the mount should request a lease for this directory now."""
+        # `_changes` keeps the times of only the last MIN_CHANGES_PER_SECOND changes, with the oldest first.
         busy = len(self._changes) == MIN_CHANGES_PER_SECOND and now - self._changes[0] <= 1.0
         if not busy or now < self._paused_until:
             return False
@@ -46,6 +53,7 @@ class LeasePolicy:
         """
         self.pause(directory, now)
         until, last_backoff = self._backoffs.get(directory, (now, 0.0))
+        # The backoff starts small again if the previous one ended long ago.
         is_repeated = last_backoff > 0 and now - until < _MAX_BACKOFF
         backoff = min(BACKOFF_FACTOR * last_backoff, _MAX_BACKOFF) if is_repeated else INITIAL_BACKOFF
         self._set_backoff(directory, now + backoff, backoff)

@@ -1,6 +1,14 @@
 """A mount's in-memory copy of the inodes of one lease.
 
 The copy is addressed by the metaserver's keys, so that the code in `fs.metadata` runs on both.
+
+A lease is a mount's temporary, exclusive right to change certain inodes locally. The copy of a leased inode has its
+attributes and all its extended attributes. A directory's existing entries are fetched when they are needed. A file's
+existing slices (the records of its written ranges) are never fetched, so they are known only if the file had none when
+it was leased.
+
+A key consists of 8 bytes for the partition, a letter for its kind, 8 bytes for the inode number, and a rest, such as
+the name of a directory entry.
 """
 
 from __future__ import annotations
@@ -80,6 +88,7 @@ class LeasedInodes:
         leased_inode = LeasedInode(
             encode(inode),
             inode.ino if inode.is_directory else directory,
+            # An empty directory, or a file that has never been written, has nothing that could be unknown.
             complete=not (inode.entries or inode.last_slice_seq),
         )
         start = self._prefix + keys.key(keys.XATTR, inode.ino)
@@ -130,6 +139,7 @@ class LeasedInodes:
             if leased_inode is None:
                 continue
             if kind == keys.ENTRY:
+                # A removed name is kept with None, because the metaserver may still report it as existing.
                 leased_inode.entries[key[_NAME_OFFSET:]] = value
             elif value is None:
                 leased_inode.keys.pop(key, None)

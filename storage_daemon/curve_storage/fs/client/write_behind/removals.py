@@ -1,4 +1,9 @@
-"""Predict which entries a program such as `rm -r` will remove next, so that one command can lease all of them."""
+"""Predict which entries a program such as `rm -r` will remove next, so that one command can lease all of them.
+
+A mount can remove a file without waiting for the metaserver only if it holds a lease, an exclusive right, on the file.
+Leasing each file separately would take as many commands as removing it. An entry's *position* is its place in the
+listing of its directory, which is the order in which such programs proceed.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +67,11 @@ class RemovalPredictor:
 
         Returns None if too few entries have been removed so far for a prediction.
         """
+        # The change that starts a series is not counted, so the third one in a row is the first with a prediction.
         if self._count < 2:
             return None
+        # Expect the rest of this directory. If the series is removing a tree, also expect the subdirectories, and then
+        # what follows the last removed directory in its parent.
         ranges = [EntryRange(directory, position)]
         if self._after_last_rmdir is not None and not self._was_recalled and self._was_listed(directory):
             ranges[0].recursive = True

@@ -81,6 +81,7 @@ def _apply_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool
     inode.mode = (inode.mode & ~0o777) | permissions
     if drop_setgid:
         inode.mode &= ~stat.S_ISGID
+    # An ACL that is not extended says no more than the mode does, so it is not stored.
     return value if acl.is_extended(value) else None
 
 
@@ -96,7 +97,7 @@ def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> No
     if default is None:
         inode.mode &= ~(umask & 0o777)
         return
-    # A default ACL takes the place of the umask.
+    # A default ACL takes the place of the umask: it clears the permission bits that it does not grant.
     inode.mode &= ~0o777 | acl.mode_of(default)
     if acl.is_extended(default):
         store_xattr(partition, inode, acl.ACCESS, acl.with_mode(default, inode.mode))

@@ -3,6 +3,11 @@
 A compaction replaces slices of one chunk without changing the file's content, version or times, so caches and locks are
 not affected. The new slices reuse sequence numbers of the replaced ones. Writes that were committed in the
 meantime have higher numbers, and therefore stay on top. `fs.maintenance.policy` chooses the slices.
+
+A *chunk* is 64 MiB of a file, and a *slice* is one written range in it. Where slices overlap, the one with the highest
+sequence number wins. The worker reads the slices long before it commits, so the request carries two counters from that
+time: the file's `truncations` and the chunk's *layout*. If either has changed, the request is refused: it could bring
+truncated data back, or name sequence numbers that now belong to other slices.
 """
 
 from __future__ import annotations
@@ -49,9 +54,12 @@ def compact(partition: Partition, request: Compact) -> Reply:
     # The new slices take the highest of the freed sequence numbers, in the same order.
     for seq, file_slice in zip(reversed(request.removed), reversed(request.added), strict=False):
         slices.store_slice(partition, inode, seq, file_slice)
+    # The inode counts the compactions of all its chunks. Storing that number for this chunk alone lets compactions of
+    # different chunks run concurrently without a conflict.
     inode.layout += 1
     partition.put(keys.key(keys.CHUNK_LAYOUT, inode.ino, request.chunk), inode.layout.to_bytes(8))
     partition.mark_changed(inode)
+    # Overwritten data in a sparse file counts towards the quota until it is compacted, so the usage may fall.
     if inode.links or inode.open_unlinked:
         partition.charge_quota(inode, inode.charged_bytes - before, checked=False)
     return Reply()

@@ -1,6 +1,15 @@
 """Directory operations, with the semantics of mknod(2), link(2), unlink(2), rmdir(2) and rename(2).
 
 The kernel's checks are repeated here, because its cached view may predate a change by another mount.
+
+Each entry is stored twice: by name, for lookups, and by its *position*, for listings. New entries get ever lower
+positions while listings proceed upwards, so a listing never reaches entries that were created after it began.
+
+Partition 0 has the real root directory, and every other partition an invisible one for its own quota directories. A
+*referral* is an entry of the real root that stands for a quota directory in another partition (see `referrals`).
+
+An inode that loses its last name is not removed here, because a mount may have it open. `gc.retain` queues it instead.
+Each name of a file counts as one file towards the quotas, and its bytes count once.
 """
 
 from __future__ import annotations
@@ -74,7 +83,8 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
         if partition.is_referral(existing.ino):
             fail(errno.EEXIST)
         other = partition.inode(existing.ino)
-        # The kernel has not checked the permissions of this file, so open it only if the caller surely may.
+        # With `or_open`, an existing file is opened instead, as open(2) does without O_EXCL. The kernel has not checked
+        # the permissions of this file, so open it only if the caller surely may.
         allowed = request.uid == 0 or (request.uid == other.uid and other.mode & 0o600 == 0o600)
         if not (request.or_open and other.is_file and allowed):
             fail(errno.EEXIST)
@@ -124,7 +134,8 @@ def add_link(partition: Partition, inode: Inode, parent: Inode, name: bytes, tim
     if not inode.links:
         gc.cancel_removal(partition, inode)
         slices.charge_unlinked(partition, inode)
-        # The file stays charged to the quota, now because it has a name.
+        # `charge_unlinked` has made sure that the file is charged exactly once, whether or not it was open. It stays
+        # charged, now because it has a name.
         inode.open_unlinked = False
     else:
         partition.charge_quota(inode, 0, 1)
@@ -155,7 +166,8 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         fail(errno.EEXIST)
     if existing is None and request.exchange:
         fail(errno.ENOENT)
-    # All referrals to one partition have the same inode number, although they stand for different directories.
+    # Renaming a file to another of its own names does nothing. Referrals are excluded, because all those to one
+    # partition have the same inode number, although they stand for different directories.
     if existing is not None and existing.ino == entry.ino and not partition.is_referral(entry.ino):
         return UnlinkReply()
     inode = _get_local_inode(partition, entry)

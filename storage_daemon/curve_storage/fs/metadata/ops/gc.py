@@ -15,6 +15,10 @@ A deleted quota directory has no retention period. It is removed directory by di
 immediately unless it is held for a dump.
 
 Two queues hold the pending work, each sorted by time: the UNLINKED keys for inodes, and the GARBAGE keys for slices.
+
+A *slice* is the record of one written range of a file, and names the objects with its data. Times are milliseconds on
+the partition's clock, which only commands advance. A *step* is one `CollectGarbage` command. It blocks all other
+commands of the partition, so its work is limited, and the worker repeats it until nothing is due.
 """
 
 from __future__ import annotations
@@ -66,6 +70,7 @@ def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) ->
         return
     openers = _openers(partition.get(_index_key(inode))) if inode.last_open_time else set()
     _dequeue(partition, inode)
+    # The time 0 would mean that the inode has never been queued.
     inode.last_open_time = max(1, partition.state.clock)
     inode.lease = 0
     _enqueue(partition, inode, openers.union(opened_by))
@@ -73,7 +78,11 @@ def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) ->
 
 
 def _enqueue(partition: Partition, inode: Inode, openers: set[int]) -> None:
-    """Add an unlinked inode to the queue and, unless it is small, to the index that records who has it open."""
+    """Add an unlinked inode to the queue and, unless it is small, to the index that records who has it open.
+
+    The index lets `_closed_files` find the files of one quota directory whose removal frees space in the object store.
+    The value of the UNLINKED key is the index key, or empty if there is none.
+    """
     index_key = _index_key(inode) if inode.stored_bytes > INLINE_LIMIT else b""
     partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), index_key)
     if index_key:
@@ -124,14 +133,23 @@ def cancel_removal(partition: Partition, inode: Inode) -> None:
 
 
 def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetGcWork) -> list[Pair]:
-    """Return the UNLINKED keys and values of up to `limit` inodes that may be removed."""
+    """Return the UNLINKED keys and values of up to `limit` inodes that may be removed.
+
+    An inode is due if it was last known to be open before a cutoff time. There are three cases:
+
+    - Normally the cutoff is one retention period ago.
+    - With `request.early`, it moves up to just before the time that the reports of all mounts cover. A single mount
+      that stops reporting therefore holds it back.
+    - If a mount has stopped reporting and writers are waiting, newer files are due too, but only in the quota
+      directories of those writers. For these files, the reports of the remaining mounts suffice.
+    """
     now = partition.state.clock
     reports = {session: each.reported_until for session, each in sessions.list_open(partition).items()}
     # Every mount has reported which of the files that were unlinked before this time it still has open.
     reported = min([now, *reports.values()])
-    # An inode is due if it was last known to be open before the time `cutoff`.
     cutoff = now - partition.state.retention_ms
-    # A short retention period can end during a failover, before a mount has been able to report its open files.
+    # A short retention period can end during a failover, before a mount has been able to report its open files. So also
+    # wait for the reports, but for no longer than SESSION_TTL.
     cutoff = min(cutoff, max(reported, now - int(SESSION_TTL * 1000)))
     if request.early:
         cutoff = max(cutoff, reported - _OPEN_MARGIN_MS)
@@ -157,7 +175,8 @@ def _closed_files(partition: Partition, quota_dir: int, start: int, end: int, si
     first, last = (keys.key(keys.UNLINKED_INDEX, quota_dir, time) for time in (start, end))
     for key, value in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
         _, time, ino = keys.unpack(key, 3)
-        # Any mount that closes the file clears `open_unlinked`, and a silent one cannot set it again.
+        # `open_unlinked` alone is not enough. Any mount that closes the file clears it, and a silent mount that still
+        # has the file open cannot set it again.
         inode = partition.peek(ino)
         if inode is not None and not inode.open_unlinked and silent.isdisjoint(_openers(value)):
             yield keys.key(keys.UNLINKED, time, ino), key
@@ -179,7 +198,8 @@ def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSli
         before = _POSTPONED
         retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS)
     else:
-        # Garbage that is held for a dump stays, but that of deleted quota directories is always included.
+        # A metadata dump is usable only while its objects exist, so garbage from `held_since` onwards is kept. That of
+        # deleted quota directories has the time DUE_IMMEDIATELY, and is always included.
         before = max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
         retry_before = expired
     due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY)
@@ -245,7 +265,7 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
         if work >= slices.MAX_SLICES_PER_STEP:
             break
         if inode.trash_links:
-            # Purging its last trash entry queues the inode again.
+            # The trash keeps the inode, so it only leaves the queue. Purging its last trash entry queues it again.
             slices.uncharge_unlinked(partition, inode)
         else:
             work += _weight(inode)
@@ -276,6 +296,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
             slices.remove_slice(partition, inode, key, slices.decode_slice(value))
     elif inode.is_file and not slices.resize(partition, inode, 0):
         return False
+    # A file that has been compacted has a further key for each compacted chunk.
     if inode.layout:
         layouts = partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino), slices.MAX_SLICES_PER_STEP)
         for key, _ in layouts:
@@ -285,6 +306,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     if inode.xattr_list_size:
         for name, _ in partition.scan_prefix(keys.key(keys.XATTR, inode.ino)):
             partition.delete(name)
+    # If the trash has ever been used, the directory may have a record of the last entry purged from it.
     if inode.is_directory and partition.state.last_trash_id:
         partition.delete(keys.key(keys.PURGED, inode.ino))
     locks.remove_all(partition, inode.ino)
@@ -313,6 +335,7 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
             name = value[8:]
             if inode.is_directory:
                 mark_deleted(partition, inode.ino)
+            # The file's other names are in the same quota directory. The last of them removes it.
             elif inode.links > 1:
                 inode.links -= 1
                 partition.mark_changed(inode)

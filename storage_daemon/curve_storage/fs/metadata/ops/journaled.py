@@ -2,6 +2,9 @@
 
 The mount applies such a command to its in-memory copy, and the metaservers later replay it. Both run this code on the
 same keys, so they get the same result.
+
+A *lease* is a mount's temporary, exclusive right to change certain inodes, and its *journal* is the list of those
+changes. See `leases`.
 """
 
 from __future__ import annotations
@@ -39,9 +42,11 @@ class LeasedPartition(Partition):
         self.charged: Inode | None = None
 
     def _check_lease(self, inode: Inode) -> None:
+        """Refuse an inode that is not in this lease. `Partition.find` calls this only for such inodes."""
         fail(errno.ESTALE)
 
     def allocate_ino(self, chosen: int) -> int:
+        """Use the number that the mount has chosen, so that the replay creates the same inode."""
         return chosen
 
     def is_in_deleted_quota_dir(self, inode: Inode) -> bool:

@@ -14,6 +14,15 @@ beyond its time limit (`MountSession.check_silence`). The holder's own commands 
 journal has to wait for a read lease, so do other mounts' requests for its inodes (see `reinstate`).
 
 Each lease is granted a share of every quota that others cannot use, so a journal is never rejected for lack of space.
+
+The *partition's clock* counts milliseconds, and only commands advance it. A *session* is the record of one mount. A
+*read lease* lets mounts cache inodes, and blocks changes of them (see `read_leases`). Two records give a lease's state:
+
+    State        In `PartitionState.leases`   In `MountSession.journals`   Other mounts
+    live         yes                          yes                          wait
+    expired      no                           yes                          proceed, and may void the journal
+    reinstated   yes, as `reinstated`         yes                          wait
+    released     no                           no                           proceed
 """
 
 from __future__ import annotations
@@ -79,7 +88,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         OSError: EBUSY if another mount holds the inode, EAGAIN if this mount does, ESTALE if it does not exist.
         LeaseConflictError: The mount must first finish the journal of an expired lease.
     """
-    # A new journal could contain staged writes that are too old to be applied.
+    # The mount was out of contact beyond its time limit, and has not yet discarded its unsent writes. They are too old
+    # to be applied, and must not get in through a new journal.
     if session.overdue:
         return AcquireReply()
     try:
@@ -95,6 +105,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
     ):
         return AcquireReply()
     quota_dir = partition.get_quota_dir(inode.quota_dir)
+    # A lease would let the directory grow. It must not if it is in the trash, or has too many deleted files that await
+    # garbage collection. Nor is it leased while a restore is filling it.
     if quota_dir is not None and (not quota_dir.is_attached or partition.has_too_much_deleted(quota_dir)):
         return AcquireReply()
     state = partition.state
@@ -117,7 +129,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
     ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
-    # The holder can rename these inodes without asking, except for the root and quota directories.
+    # The holder can rename these inodes without asking, so other mounts must drop their cached names now. The root and
+    # quota directories are exempt, because they cannot be renamed.
     partition.stale_names.update(partition.inodes.keys() - {ROOT_INO, inode.quota_dir})
     grant = _renew(partition, inode.lease, request.need_inos)
     return AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
@@ -245,6 +258,7 @@ def replay_journal(
     if applied is None:
         # The lease has been released, so no more entries are expected.
         return ReplayReply()
+    # `first` is the index in the journal of the batch's first entry. A resent batch can begin before `applied`.
     changes = request.changes[applied - request.first :]
     try:
         has_gap = request.first > applied
@@ -261,6 +275,7 @@ def replay_journal(
     if request.last:
         del session.journals[request.lease]
         _end(partition, request.lease)
+    # Only a live lease is renewed. The reply for any other has no grant, so the mount makes no further changes.
     if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
         if lease is not None and changes:
             # Keep other mounts waiting until the journal's remaining batches have arrived.
@@ -314,6 +329,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
         overlay.update(step.keys)
         size += step.added_bytes
         files += step.added_files
+        # All inodes of a lease are in one quota directory, so any of them tells which one to charge.
         charged = step.charged or charged
     partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
@@ -352,7 +368,8 @@ def invalidate_inodes(partition: Partition, request: InvalidateInodes) -> Reply:
 class _BatchOverlay:
     """A `KeyReader` that overlays the changes of a batch's earlier entries on the stored keys.
 
-    A scan must stay within one kind of key and one inode.
+    Each entry must see the effects of the earlier ones, as it did on the mount, but `Partition.scan` does not see
+    buffered changes. A scan here must stay within one kind of key and one inode, and sees only changes of slices.
     """
 
     def __init__(self, stored: KeyReader) -> None:
@@ -371,6 +388,7 @@ class _BatchOverlay:
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
         changed = [key for key in self._slice_keys_by_inode.get(start[:_INODE_KEY_LENGTH], ()) if start <= key < end]
+        # Read more than `limit`, because each changed key may be the deletion of a stored one.
         found: dict[bytes, bytes | None] = dict(
             self._stored.scan(start, end, min(limit + len(changed), MAX_INT64), backwards=backwards)
         )

@@ -7,6 +7,9 @@ believe that they hold the lock.
 The locks of a file that only one mount locks can be delegated to it for a short time (see
 `fs.client.lock_delegations`). The stored locks are then out of date, so other mounts wait until they are returned. If
 that mount's session expires first, it counts as having held a conflicting lock.
+
+A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
+becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ def _load(partition: Partition, ino: int) -> LockTable:
 
 def _store(partition: Partition, ino: int, locks: LockTable) -> None:
     """Store a file's locks, and charge those beyond FREE_LOCKS to its quota directory. May raise ENOLCK."""
+    # For example, with 16 free locks, going from 10 to 20 locks adds 4, and going from 20 to 10 subtracts 4.
     added_extra = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, ino).held))
     inode = partition.peek(ino) if added_extra else None
     quota_dir = partition.get_quota_dir(inode.quota_dir) if inode is not None else None
@@ -103,7 +107,10 @@ def first_conflict(held: list[FileLock], requested: FileLock) -> FileLock | None
 
 
 def _check_not_delegated(locks: LockTable, session: int, *, releases: bool) -> None:
-    """Fail if a delegation makes a request impossible. Other mounts have no locks then, so they may release them."""
+    """Fail if a delegation makes a request impossible. Other mounts have no locks then, so they may release them.
+
+    EALREADY tells the calling mount that it has the delegation itself. EBUSY tells it to recall that of another mount.
+    """
     if locks.delegate and locks.delegate == session:
         fail(errno.EALREADY)
     if locks.delegate and not releases:
@@ -195,6 +202,7 @@ def end_delegation(partition: Partition, request: ReturnLocks, session: int) -> 
         locks.held = [replace(lock, session=session) for lock in request.held]
     if request.lost:
         _revoke(partition, locks, {session})
+    # The new table has no delegate and no pending recall.
     _store(partition, request.ino, LockTable(locks.held, locks.revoked_sessions))
     return ReturnReply(recalled=locks.recalled_at is not None)
 

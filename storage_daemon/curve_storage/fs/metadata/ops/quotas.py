@@ -2,6 +2,10 @@
 
 `Partition.charge_quota` enforces the limits, `directories` prevents files from moving between quota directories, and
 `gc` removes the contents of a deleted one.
+
+Partition 0 has the root directory, but a quota directory can be in any partition. If it is in another one, the root has
+only a *referral* to that partition (see `referrals`), and the client repeats its request there. The usage of a quota
+directory also counts towards the quota of the file system, unless the directory is in the trash.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
         if partition.is_referral(entry.ino):
             return UsageReply(referral=entry.ino)
         return UsageReply(usage=(partition.get_quota_dir(entry.ino) or fail(errno.EEXIST)).usage)
+    # The result 0 means that this partition creates the directory itself.
     if chosen := referrals.choose_partition(partition, request.candidates):
         return UsageReply(referral=referrals.add(partition, AddReferral(request.name, chosen, request.time)).ino)
     mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
@@ -62,9 +67,11 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
 def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
     """Detach a quota directory from the root and free its usage. Move it to the trash or queue it for removal."""
     quota_dir = partition.get_quota_dir(request.ino)
-    # A delayed duplicate must not delete a directory that has been restored from the trash since.
+    # A delayed duplicate must not delete a directory that has been restored from the trash since. `restores` counts how
+    # often that has happened.
     if quota_dir is None or quota_dir.in_trash or quota_dir.restores != request.restores:
         return Reply()
+    # A mount with a write lease may have changes that it has not sent yet, so wait for those.
     partition.require_no_leases(quota_dir.ino)
     root = partition.inode(ROOT_INO)
     if request.to_trash:
@@ -73,6 +80,7 @@ def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
         partition.store_quota_dir(quota_dir)
     else:
         destroy(partition, quota_dir.ino)
+    # If the directory is a clone, it can no longer take over the snapshot usage of a deleted source.
     successors.unregister(partition, quota_dir)
     directories.detach_from_root(partition, quota_dir.name, request.time)
     partition.charge_quota(root, -quota_dir.usage.bytes, -quota_dir.usage.files)
@@ -138,7 +146,10 @@ def effective_usage(partition: Partition, ino: int) -> QuotaUsage:
 
 
 def _effective_limit(used: int, limit: int, total_used: int, total_limit: int) -> int:
-    """Return a directory's limit, lowered to what it can reach before the file system's quota is exhausted."""
+    """Return a directory's limit, lowered to what it can reach before the file system's quota is exhausted.
+
+    For example, if a directory uses 30 of 100 and the file system has 20 left, the result is 50.
+    """
     if not total_limit:
         return limit
     # Report at least 1, because 0 would mean unlimited.

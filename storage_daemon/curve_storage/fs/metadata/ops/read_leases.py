@@ -9,6 +9,9 @@ A command that would change a covered inode gets a `LeaseConflict` and waits, ex
 so readers cannot delay a command for longer than LEASE_TTL.
 
 No lease covers the root directory, an unlinked inode or an inode under a write lease, so mounts must not cache those.
+
+A *range* is identified by one number, `read_range_of(ino)`. A *write lease* is one mount's exclusive right to change
+inodes locally. The *partition's clock* counts milliseconds, and only commands advance it.
 """
 
 from __future__ import annotations
@@ -91,7 +94,10 @@ def _store(partition: Partition, table: _Table) -> None:
 
 
 def acquire(partition: Partition, session_id: int, request: AcquireReadLease) -> ReadLeaseReply:
-    """Create or renew a read lease, and add the requested inode ranges unless a change is waiting for them."""
+    """Create or renew a read lease, and add the requested inode ranges unless a change is waiting for them.
+
+    `request.lease` is the lease to renew, or 0 for a new one. An empty reply is a refusal.
+    """
     table = _load(partition)
     lease_id = request.lease
     lease = table.leases.get(lease_id) if lease_id else _ReadLease(session_id, request.quota_dir, 0, [])
@@ -152,6 +158,7 @@ def check_changes(stored: KeyReader, partition: Partition, write_leases: Contain
     if partition.get(keys.READ_LEASES) is None or not (inos := _changed_inos(stored, partition)):
         return
     table = _load(partition)
+    # All leases have expired. Storing the table without them lets later commands return at the first test.
     if not table.leases:
         _store(partition, table)
         return
@@ -193,7 +200,8 @@ def _changed_inos(stored: KeyReader, partition: Partition) -> set[int]:
         ino = int.from_bytes(key[start + 1 : start + 9])
         if kind not in _INODE_KINDS or ino in changed:
             continue
-        # Any command that reads an inode clears the ID of its former write lease, which queries never return.
+        # Any command that reads an inode clears the ID of its former write lease. Queries never return that ID, so this
+        # alone is no change for a reader.
         if kind == keys.INODE and value is not None:
             before = _stored_inode(stored, partition, ino)
             if before is not None and replace(before, lease=0) == decode_inode(value):

@@ -10,6 +10,13 @@ A partition may use a name only between `AcceptName` and `RevokeName`. The refer
 removed after the second, and a revoked ticket is never accepted again. Wherever a client crashes, and however late its
 commands arrive, every quota directory has a referral and no name exists twice. A referral without a quota directory
 is invisible, and anyone may remove it.
+
+A client gives a name to a quota directory in another partition, and later frees it, in this order:
+
+1. `add`, in partition 0, creates the referral and its ticket.
+2. `accept`, in the other partition, records the ticket. The quota directory can now be created there.
+3. `revoke`, in the other partition, withdraws the name once no directory has it.
+4. `remove`, in partition 0, deletes the referral.
 """
 
 from __future__ import annotations
@@ -62,7 +69,10 @@ def add(partition: Partition, request: AddReferral) -> DirEntry:
 
 def accept(partition: Partition, request: AcceptName) -> Reply:
     """Record that partition 0 refers a name in the root to this partition, which may then give it to a directory."""
+    # A ticket that is no higher than the accepted one is a duplicate, and changes nothing.
     if request.ticket > _accepted_ticket(partition, request.name):
+        # Only the highest revoked ticket of all names is remembered, so this can refuse a valid ticket too. The client
+        # then removes its referral and starts again with a new one.
         if request.ticket <= partition.state.last_revoked_ticket:
             fail(errno.ESTALE)
         partition.put(keys.ACCEPTED_NAME + request.name, request.ticket.to_bytes(8))

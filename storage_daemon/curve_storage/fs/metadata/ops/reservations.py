@@ -5,6 +5,9 @@ commit is not refused for space. A command that would fit without the reservatio
 commit what they have staged and release the rest. ENOSPC therefore always means that the quota really is exhausted.
 
 A reservation expires LEASE_TTL seconds after its last renewal, and a recalled one cannot be renewed.
+
+A write is *staged* while it is only on the node's disk. The mount *commits* it by uploading the data and adding it to
+the file's metadata.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
     """Set quota aside for a mount's uncommitted writes in a quota directory, and reply with the reserved bytes.
 
     This replaces the mount's previous reservation there.
+
+    `request.staged` is what the mount's staged writes need, and `request.wanted` is what it asks for in addition. A
+    request in which both are 0 releases the reservation.
     """
     reservations = partition.state.reservations
     old = partition.reservation(session, request.quota_dir)

@@ -5,6 +5,9 @@ The directory is a consistent tree after every command, so it can be checked and
 Items refer to inodes by their index in the tree. A restore reserves consecutive inode numbers, so the inode with index
 `i` gets the number `top + i`, where `top` is the new quota directory itself. With `borrow`, the new files share the
 snapshot's objects (see `sharing`). Otherwise the caller has already copied them.
+
+A restore is one `begin`, an `add_items` for each page of items, and then `finish` or `abort`. An item is an inode with
+its first name, a further hard link, an extended attribute, or a *slice*, the record of one written range of a file.
 """
 
 from __future__ import annotations
@@ -116,6 +119,7 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
     partition.mark_changed(inode)
     if parent is None:
         inode.parent = ROOT_INO
+        # The directory has no name and no limits until `finish`. `filled_at` is in nanoseconds.
         partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage(), filled_at=partition.state.wall * 10**6))
     else:
         directories.restore_entry(partition, parent, item.name, inode)
@@ -134,6 +138,7 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
         sharing.borrow(partition, inode.quota_dir, item.ino, objects)
         # Object names contain an inode number, so the slice must remember the file for which they were written.
         file_slice = replace(file_slice, objects=replace(objects, origin=objects.origin or item.ino))
+    # `origin` marks borrowed objects. Without `borrow`, they must have been written for the new file.
     elif objects is not None and objects.origin:
         fail(errno.EINVAL)
     inode.version += 1

@@ -14,6 +14,18 @@ also gets a reference to every slice that is removed from its source, unless tha
 
 Taking a snapshot is called a *capture*. A snapshot's reference is a *hold*, and a clone that has the slice is a
 *borrower*.
+
+A *slice* is the record of one written range of a file. Its data is in objects, or *inline* in the metadata. *Garbage*
+is a removed slice whose objects are queued for deletion. After each change of a record, `_store` applies this table:
+
+    Holds   Files that have the slice   Result
+    some    any number                  The record stays.
+    none    two or more                 The record stays.
+    none    one                         The record is dropped, and that file has the slice alone.
+    none    none                        The record is dropped, and the objects become garbage.
+
+During a capture, a CAPTURED key, or *marker*, records what was decided for a slice: that the capture has added a
+temporary hold when the slice was removed, or that the slice is too new to need one (NOT_HELD).
 """
 
 from __future__ import annotations
@@ -49,7 +61,8 @@ class SharedSlice(msgspec.Struct, array_like=True):
         original: Whether the owner's file still has the slice.
         borrowers: The number of restored and cloned files that have it. Each is in another quota directory.
         holds: The number of references from snapshots.
-        borrower_dirs: The exclusive or of the borrowers' quota directories, which identifies the last of them.
+        borrower_dirs: The exclusive or of the inode numbers of the borrowers' quota directories. Each is applied once
+            when it borrows and once when it stops, so when one borrower is left, this is its number.
     """
 
     file_slice: Slice
@@ -64,7 +77,11 @@ class SharedSlice(msgspec.Struct, array_like=True):
         return self.original + self.borrowers
 
     def count(self, usage: SpaceUsage, sign: int = 1) -> None:
-        """Add the shared slice to the space usage of its owning quota directory, or subtract it if `sign` is -1."""
+        """Add the shared slice to the space usage of its owning quota directory, or subtract it if `sign` is -1.
+
+        The data is `shared` while the owner's file has it. After that it is `held` while any snapshot refers to it, and
+        `lent` if only clones do.
+        """
         length = sign * self.file_slice.length
         if self.original:
             usage.shared += length
@@ -152,6 +169,7 @@ def exclude_from_captures(partition: Partition, inode: Inode, seq: int, file_sli
     Otherwise a writer that overwrites its files would fill the store while a large snapshot is being taken.
     """
     for snapshot_id, capture in partition.state.captures.items():
+        # Only after the writers have been resumed is a new slice certain to be later than the point in time.
         if capture.is_resumed and capture.covers(inode.quota_dir):
             marker = keys.key(keys.CAPTURED, snapshot_id) + key_of_slice(inode.ino, seq, file_slice)
             if partition.get(marker) is None:
@@ -199,6 +217,7 @@ def _store(partition: Partition, key: bytes, record: SharedSlice) -> None:
         _count_borrower(partition, record, record.borrower_dirs, -1)
     elif not record.original and record.file_slice.objects is not None:
         ino, session, number = keys.unpack(key, 3)
+        # The time 0 would make the garbage due at once, without a retention period for readers.
         time = max(1, partition.state.clock)
         garbage = keys.key(keys.GARBAGE, time, ino, number, _SHARED_GARBAGE | session, record.quota_dir)
         partition.put(garbage, encode(record.file_slice))

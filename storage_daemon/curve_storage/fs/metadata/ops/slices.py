@@ -8,6 +8,13 @@ A file's size and slices change together in one command, after the client has up
 
 A file is divided into *chunks* of 64 MiB. A slice is one written range within a chunk, and its sequence number says
 which of two overlapping slices is the newer. A *hole* is a slice without data, which hides older data.
+
+A slice's data is in objects, or *inline* in the metadata. Inline data near the start of a file stays there, and other
+inline data is *temporary*, until compaction moves it to objects. *Garbage* is a removed slice whose objects are queued
+for deletion. *Preallocated* ranges are charged to the quotas in advance, but have no slices until they are written.
+
+A command blocks all others of its partition, so an operation on many slices is done in *steps*. Each step leaves a
+valid file and replies with EINPROGRESS, and the client repeats the command.
 """
 
 from __future__ import annotations
@@ -63,7 +70,8 @@ def write(partition: Partition, request: Write) -> InodeReply:
     if not all(is_valid_slice(partition, each) for each in request.slices):
         fail(errno.EINVAL)
     for each in request.slices:
-        # Removing such a slice would drop a reference that belongs to a snapshot or to another file.
+        # A write must bring new objects, not those of another file (`origin`) or shared ones. Removing such a slice
+        # later would drop a reference that belongs to a snapshot or to another file.
         if each.objects is not None and (each.objects.origin or sharing.is_shared(partition, inode.ino, each)):
             fail(errno.EINVAL)
     before = _new_version(partition, inode)
@@ -71,8 +79,9 @@ def write(partition: Partition, request: Write) -> InodeReply:
     _add_slices(partition, inode, request.slices)
     is_charged = inode.links > 0 or inode.open_unlinked
     if inode.layout and is_charged and partition.reserving_session:
-        # Compacting a sparse file lowers its usage. A mount that had not seen that yet has acknowledged writes within
-        # the file's size without reserving quota, so they must not be refused.
+        # A mount reserves no quota for overwriting a file that is already charged for its whole size. But if the file
+        # is sparse, a compaction (`layout` counts them) may have lowered the charge without the mount's knowledge. Its
+        # writes are already acknowledged, so growth within the old size is charged without a check.
         within_size = inode.allocated_after(size, 0) + inode.xattr_bytes - before
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
@@ -142,7 +151,8 @@ def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bo
     if start >= end:
         return True
     if len(ranges) >= MAX_PREALLOCATED_RANGES - 1:
-        # Extend the preceding range instead, or start at 0, for which a place is always free.
+        # The file may have no further range, so preallocate more than was requested: extend the preceding range or, if
+        # there is none, start at 0. The limit always leaves room for a range that starts there.
         start = max([0] + [high for _, high in ranges if high <= start])
     # The slices in the new range must be counted, so one step stops at the chunk in which the scan reaches its limit.
     stop = end
@@ -209,6 +219,7 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
     if not size:
         # Truncation would have removed the dropped writes anyway.
         inode.write_error = 0
+    # A truncation proceeds from the end of the file, and each step lowers the size as far as it has come.
     inode.size = _zero_range(partition, inode, size, MAX_INT64, inode.size) if size < inode.size else size
     if inode.size == size and not grows:
         _deallocate(partition, inode, _round_up(size), MAX_INT64)
@@ -283,10 +294,12 @@ def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None
     """Append slices, and remove recent slices that they overwrite completely."""
     for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
         prefix = keys.key(keys.SLICE, inode.ino, chunk)
-        # Larger data is inline only in a mount's journal. The mount must remove the same slices as the metaserver.
+        # A mount with a write lease runs this code too, and must remove the same slices as the metaserver. A slice
+        # above INLINE_LIMIT is inline in the mount's journal, but has objects when it reaches the metaserver. Testing
+        # the length makes both take the same branch.
         if all(new.is_temporarily_inline and new.length <= INLINE_LIMIT for new in slices):
-            # A database commit waits for this scan. Over the whole chunk, it would have to skip the tombstones of all
-            # the log records that compaction has removed.
+            # A database commit waits for this scan, so it reads only the last few sequence numbers. Over the whole
+            # chunk, RocksDB would have to skip the deletion markers of all the slices that compaction has removed.
             first_seq = max(0, inode.last_slice_seq + 1 - _INLINE_OVERWRITE_SCAN_LIMIT)
             recent = partition.scan(keys.key(keys.SLICE, inode.ino, chunk, first_seq), keys.prefix_end(prefix))
         else:
@@ -323,6 +336,7 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
     if file_slice.data:
         _count_inline(partition, inode, file_slice, 1)
     is_borrowed = file_slice.objects is not None and file_slice.objects.origin != 0
+    # A snapshot that is being taken need not keep data that was written after its point in time.
     if partition.state.captures and not (file_slice.is_hole or is_borrowed):
         sharing.exclude_from_captures(partition, inode, seq, file_slice)
 
@@ -349,7 +363,8 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     if partition.state.has_shared and sharing.remove_from_file(partition, inode, seq, file_slice):
         return
     if file_slice.objects is not None:
-        # No reader needs the data of a deleted quota directory, but a metadata dump may.
+        # The retention period of garbage counts from this time. No reader needs the data of a deleted quota directory,
+        # but a metadata dump may. `held_since` is MAX_INT64 unless objects are being kept for one.
         time = (
             DUE_IMMEDIATELY
             if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64
@@ -382,7 +397,8 @@ def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: 
         chunk_start = chunk * CHUNK_SIZE
         covers_chunk = start <= chunk_start and _chunk_end(chunk) <= end
         if covers_chunk and _thin_out_chunk(partition, inode, chunk):
-            # Do not return the start of the chunk, because the caller might mistake that for completion.
+            # The chunk reads as zeros, but still has slices for another step to remove. Its start may equal `start`,
+            # which would mean completion, so report one byte more.
             return min(chunk_start + 1, size)
         dropped += _zero_in_chunk(partition, inode, chunk, max(start, chunk_start), min(end, chunk_start + CHUNK_SIZE))
     return start
@@ -423,6 +439,7 @@ def _zero_in_chunk(partition: Partition, inode: Inode, chunk: int, start: int, e
             needs_hole = True
     if needs_hole:
         put_slice(partition, inode, Slice(start, end - start))
+    # The remaining slices may need compaction. In the other branch, `put_slice` has recorded that.
     elif 0 < dropped < len(found):
         _mark_chunk_changed(partition, inode, chunk)
     return dropped

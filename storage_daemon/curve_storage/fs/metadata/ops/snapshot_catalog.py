@@ -2,6 +2,10 @@
 
 A snapshot has a name only while it is complete. Before that, and after its deletion, it is unnamed. An unnamed snapshot
 that no session uses is abandoned. That is final, and the maintenance worker then removes its pages and its record.
+
+A *session* is a maintenance worker or command that is connected to the file system. It uses a snapshot while it is
+taking it or has *pinned* it, and stops when it unpins it or ends. The *pages* hold the snapshot's metadata (see
+`snapshot_pages`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,17 @@
 
 A *capture* is the time during which a snapshot is being taken. The snapshot's metadata is stored as *pages*, each a
 list of inodes, names and slices. Its file data is not copied: each page holds references to the slices (see `sharing`).
+
+A *slice* is the record of one written range of a file, and an *inline* one contains its data. A *write lease* lets a
+mount make changes that the metaservers do not have yet. The steps of a capture are:
+
+1. `begin` stops granting write leases. From now on, the slices that the source's files remove are kept.
+2. `quiesce` waits for the existing leases to end. If the snapshot spans partitions, it also *freezes* each of them.
+3. The client opens a point-in-time view of the metadata, and `resume` lets the writers continue.
+4. `add_page` stores what the client reads from that view.
+5. `end` releases the slices that were kept since step 1. Those that the snapshot needs now have references from pages.
+
+`end` also serves to *drop* a deleted or abandoned snapshot, which removes its pages.
 """
 
 from __future__ import annotations
@@ -82,7 +93,8 @@ def resume(partition: Partition, request: ResumeWriters) -> Reply:
 def check_not_frozen(partition: Partition) -> None:
     """Raise LeaseConflictError while the partition is frozen, so that the mount retries its change shortly."""
     if any(partition.state.clock < each.frozen_until for each in partition.state.captures.values()):
-        # Mounts of all versions poll after a conflict with reservations. None exist for ROOT_INO, so none is recalled.
+        # The lease ID 0 reports a conflict with the quota reservations of a directory, after which mounts of all
+        # versions wait and retry. They also recall those reservations, but none exist for ROOT_INO.
         raise LeaseConflictError(0, InodeLease(0, 0), ROOT_INO)
 
 
@@ -108,11 +120,13 @@ def end(partition: Partition, request: EndCapture) -> Reply:
     prefix = keys.key(keys.CAPTURED, request.id)
     found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
     for key, value in found:
+        # NOT_HELD marks a slice that was written after the point in time, and has no reference to release.
         if value != sharing.NOT_HELD:
             sharing.release(partition, key[len(prefix) :])
         partition.delete(key)
     if request.drop and not found:
-        # The session that took the snapshot may have ended in partition 0 only, and must not start here afterwards.
+        # A snapshot is abandoned when its session has ended in partition 0. That session may still be open here, and
+        # its delayed `begin` would start a capture that nobody ends.
         _mark_dropped(partition, request.id)
         found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
         for key, value in found:
@@ -156,6 +170,7 @@ def _resolve(partition: Partition, reference: InlineReference) -> TreeSlice:
     ino = reference.ino
     seq = reference.seq
     file_slice = (sharing.find(partition, sharing.key_of_inline(reference)) or fail(errno.EIO)).file_slice
+    # The data moves to the record only when the file removes the slice.
     if not file_slice.data:
         key = keys.key(keys.SLICE, ino, reference.offset // CHUNK_SIZE, seq)
         file_slice = slices.decode_slice(partition.get(key) or fail(errno.EIO))

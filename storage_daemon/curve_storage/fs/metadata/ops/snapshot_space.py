@@ -3,6 +3,10 @@
 *Held* bytes are those that only snapshots keep, because the files have overwritten or deleted them. They still count
 after their quota directory has been deleted: for the clone that inherits them (see `successors`), and for the
 directory's tenant, which is usually a namespace (see `trash_shares`).
+
+A quota directory's `SpaceUsage` has these figures: `live` is what applications can read in its files, `shared` is the
+part of its own data that snapshots or clones refer to as well, and `borrowed` is the part that it reads from the source
+of which it is a clone. The store's *room* is its free space plus the space by which it can grow.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     # What the directory still reads from its deleted sources counts within its own size.
     reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
     if (room := space.room(partition)) is not None:
-        # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.
+        # Adding up the space that the worker could free reads every quota directory, so it is done only if it can
+        # matter. The admission check never asks for more room than twice the held bytes.
         reply.store_room = room if 2 * reply.held <= room else room + space.recoverable_bytes(partition)
     # A directory without a size has no limit on its snapshots.
     if not directory.usage.max_bytes:
@@ -36,9 +41,10 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     for each in _deleted(partition):
         if tenant_of(each.ino, each) == tenant:
             usage = partition.space(each.ino)
-            # What a directory in the trash shares with its snapshots remains when it is purged.
+            # `shared` counts too for a directory in the trash, because it becomes held when the directory is purged.
             reply.held_by_deleted += usage.held + usage.shared + usage.snapshot_metadata
-    # The tenant's limit is the sum of those of its directories. It can be exceeded only if this one's is.
+    # The tenant's limit is the sum of the limits of its existing directories, including this one. Computing it reads
+    # every quota directory, and is unnecessary while this directory's limit alone is enough.
     if reply.held_by_deleted > _limit_of(directory):
         existing = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
         reply.deleted_limit = sum(

@@ -16,6 +16,18 @@ The store's *free* bytes are those at its present size, and its *room* adds the 
 *Hidden* data has been overwritten or truncated, and is freed by compaction. *Pending* data belongs to deleted files and
 removed slices, and is freed by garbage collection. Together they are *reclaimable*. Space that is *recoverable* also
 includes the trash that may be purged early (see `trash_shares`).
+
+A *slice* is the record of one written range of a file. It is *shared* if a snapshot or clone refers to it too, and
+*inline* if its data is on the metaservers. A *tenant* is usually a namespace, and its *share* is the part of its trash
+that is protected from the demands of others. Times are on the partition's clock, which only commands advance.
+
+This code cannot ask the store. It relies on the worker's periodic reports (`report_store`, `report_partitions`), and on
+mounts that report a refused upload (`request_space`). From these it makes three decisions:
+
+- `write_budget`: how much a mount may write to a quota directory.
+- `describe`: in which directories the worker must free space urgently.
+- `trash_to_purge`: whose trash must go. The worker aims for a *reserve* of room, which is 15% of the store's maximum
+  size, but at most AMPLE_FREE_BYTES.
 """
 
 from __future__ import annotations
@@ -136,7 +148,8 @@ def report_store(partition: Partition, request: ReportStore) -> Reply:
         capacity=request.capacity,
         free=request.free,
         limit=max(request.limit, request.capacity),
-        # Garbage that was collected since the measurement must count as free, or the trash would be purged for it.
+        # `request.usage` is from just before the measurement. Taking the higher figure makes `free_bytes` count the
+        # garbage that was collected since as free, or the trash would be purged for it.
         usage=max(request.usage, partition.space().total),
         reported_at=partition.state.clock,
         reported_wall=partition.state.wall,
@@ -162,7 +175,10 @@ def held_since(partition: Partition) -> int:
 
 
 def free_bytes(partition: Partition) -> int | None:
-    """Estimate the store's free bytes from the last report and the changes since. Return None if they are unknown."""
+    """Estimate the store's free bytes from the last report and the changes since. Return None if they are unknown.
+
+    For example, if 10 GiB were free when the partition used 50 GiB, and it now uses 53 GiB, then 7 GiB are free.
+    """
     store = _load(partition)
     if not store.capacity:
         return None
@@ -195,7 +211,8 @@ def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     With `with_reserve`, the store is too full unless it has some room to spare. Otherwise it is too full only after it
     has refused an object.
     """
-    # The contents of a deleted quota directory count as live until they have been removed.
+    # A deleted quota directory is being removed. Its contents count as live until then, so the shortfall would be
+    # overestimated, and trash would be purged needlessly.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store = _load(partition)
@@ -204,7 +221,8 @@ def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
     reclaimable_elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
-    # The store has just refused an object, and cannot grow.
+    # The store has just refused an object, and cannot grow. Whatever the estimate of its room says, it needs
+    # _FULL_SHORTFALL bytes, less what has been freed since the first refusal.
     if partition.state.clock < store.full_until and store.limit == store.capacity:
         freed = max(0, store.usage_when_full - usage.total)
         # Compaction needs free space itself, so it does not count here.
@@ -254,7 +272,11 @@ def _quota_of(partition: Partition, ino: int) -> int:
 
 
 def _writable(usage: SpaceUsage, excess_deleted: int, free: int | None, store_room: int | None) -> int:
-    """Return the bytes that a quota directory has left of its allowance. Its writes wait unless that is positive."""
+    """Return the bytes that a quota directory has left of its allowance. Its writes wait unless that is positive.
+
+    For example, 40 GiB of room give an allowance of 10 GiB. A directory with a quota of 20 GiB, 23 GiB of deleted files
+    and 4 GiB of other reclaimable data has a backlog of 3 + 4 GiB, and may write another 3 GiB.
+    """
     backlog = _worth_waiting_for(usage, free) - usage.unlinked + excess_deleted
     return min(_allowance(usage, store_room) - backlog, _MAX_EXCESS_DELETED - excess_deleted)
 
@@ -281,7 +303,11 @@ def small_file_limit(quota: int) -> int:
 
 
 def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, store_room: int) -> bool:
-    """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
+    """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots.
+
+    Such a directory would use space that the quotas of the others have promised to them. `inherited` is what snapshots
+    keep of a deleted directory of which this one is a clone (see `successors`).
+    """
     if store_room >= _room_when_nearly_full(_load(partition)) or (quota_dir := partition.get_quota_dir(ino)) is None:
         return False
     inherited = successors.inherited_bytes(partition, quota_dir)
@@ -339,6 +365,7 @@ def request_space(partition: Partition, session: int, request: RequestSpace) -> 
     store = _load(partition)
     now = partition.state.clock
     _mark_full(partition)
+    # This entry reaches the other partitions through `totals`, and makes them treat the store as full too.
     _mark_refused(partition, _NO_TENANT)
     if store.limit > store.capacity:
         # The store will grow by itself.
@@ -363,12 +390,14 @@ def _make_room(partition: Partition, tenant: str) -> bool:
     """Return whether space can be freed for a tenant's refused object. As a last resort, its own share gives way."""
     store = _load(partition)
     now = partition.state.clock
-    # Every refused upload asks, and adding up the trash reads every quota directory.
+    # Every refused upload asks, and adding up the trash reads every quota directory, so the last answer is reused. A
+    # negative one is not reused for a tenant that is not yet marked as refused, because its own trash may help.
     if now < store.can_free_until and (store.can_free or tenant in _refused_tenants(partition)):
         return store.can_free
     if not (can_free := recoverable_bytes(partition) > 0):
         can_free = bool(_excess_trash(partition, [tenant]))
-        # The worker may have freed space since the refusal. If it has not, the store's next report shows that.
+        # Marking the tenant allows its protected trash to be purged, so do that only if the store still seems full. The
+        # worker may have freed space since the refusal. If it has not, the store's next report shows that.
         if (free_bytes(partition) or 0) < OBJECT_SIZE:
             _mark_refused(partition, tenant)
     _update(partition, can_free=can_free, can_free_until=now + _CAN_FREE_MS)
@@ -404,7 +433,8 @@ def trash_to_purge(partition: Partition) -> trash_shares.Excess | None:
     if not (excess := _excess_trash(partition)):
         others = other_partitions.load(partition).values()
         refused = {*_refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
-        # A share gives way to its tenant's writes, but not to a reserve that another tenant could then use up.
+        # All trash is within the shares. A share gives way to its own tenant's refused writes, but not to a reserve
+        # that another tenant could then use up.
         needed = _shortfall(partition, with_reserve=False)
         excess = _excess_trash(partition, refused) if needed else []
     if not excess:
@@ -443,6 +473,8 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     # What the others have freed is no longer reclaimable, but the store's last report may be older than that. It counts
     # as free until the next report, or this partition would purge its trash for a shortage that has ended.
     store = _load(partition)
+    # `_shortfall` measures progress from `usage_when_full`, so raising it counts their bytes as freed. `freed` is
+    # negative if they have grown, which undoes progress only if the store was full before this report.
     usage_when_full = store.usage_when_full + (freed if was_full else max(0, freed))
     return _update(
         partition,

@@ -31,6 +31,9 @@ def set_table(partition: Partition, request: SetStores) -> Reply:
     """Store a new version of the file system's list of object stores.
 
     In partition 0, this fails with ESTALE unless the list is the current one or its next version.
+
+    Two concurrent changes therefore cannot both succeed, while a retry does. Other partitions accept any newer version,
+    because they may have missed some.
     """
     current = load(partition)
     if not partition.number and request.stores != current and request.stores.version != current.version + 1:

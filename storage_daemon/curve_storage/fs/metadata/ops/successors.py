@@ -2,6 +2,9 @@
 
 Shared data stays charged to its source, but a deleted source makes no requests that a limit could refuse. The successor
 is the oldest existing clone that is not in another namespace. There is only one, so that the data counts once.
+
+For example, a user clones a PVC from a snapshot and deletes the original. The snapshot still keeps the original's data.
+Without a successor that data would count towards no PVC's limit on snapshots, and repeating this could fill the store.
 """
 
 from __future__ import annotations
@@ -47,8 +50,10 @@ def inherited_bytes(partition: Partition, clone: QuotaDirectory) -> int:
     total = 0
     for source in clone.sources:
         usage = partition.space(source)
+        # A source without snapshot metadata has no snapshots.
         if usage.snapshot_metadata and _successor_of(partition, source) == clone.ino:
-            # What a directory in the trash shares with snapshots remains when it is purged.
+            # `held` is what only snapshots keep. `shared` is what a source in the trash still has in common with them,
+            # which becomes held when it is purged.
             total += usage.held + usage.shared
     return total
 

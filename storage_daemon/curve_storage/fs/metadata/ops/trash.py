@@ -4,6 +4,9 @@ The trash is not a directory, because that would show one tenant's files to anot
 are purged before their time if a quota directory has more trash than its quota, or if the object store or a
 metaserver's disk is nearly full. `trash_shares` decides whose trash gives way then.
 Old versions of a file go first, so that a program that keeps saving by rename does not push everything else out.
+
+An *entry* stands for one removed name or one deleted quota directory. To *purge* it is to delete it permanently, after
+which garbage collection removes the data. A *tenant* is usually a namespace.
 """
 
 from __future__ import annotations
@@ -90,7 +93,15 @@ def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
 
 
 def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEntry], bool]:
-    """Return the next entries to purge, and whether that happens before their time because space is short."""
+    """Return the next entries to purge, and whether that happens before their time because space is short.
+
+    The first of these reasons that applies determines the result:
+
+    1. Entries have reached the end of their retention period.
+    2. A quota directory no longer exists, or has more trash than its limits allow.
+    3. A metaserver's disk is nearly full.
+    4. The object store is short of space.
+    """
     now = partition.state.clock
     files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
     quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)
@@ -112,11 +123,12 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
         excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
         if excess_bytes > 0 or excess_entries > 0:
             return _take(_least_needed(partition, ino), excess_bytes, excess_entries), True
-        # Purged files count as deleted until they are collected, which must not cause more purging.
-        # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
+        # A directory may not grow while it has too many bytes in deleted files, including those in the trash. Unlike
+        # the test above, that limit counts extended attributes, which could otherwise block the directory until they
+        # expire. Files that are already purged (`unlinked`) are exempt, so that they do not cause more purging.
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return _least_needed(partition, ino), True
-    # The removal of the previous quota directory may end the shortage.
+    # While a deleted quota directory is still being removed, wait, because that may end the shortage.
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return [entry], True
@@ -126,6 +138,7 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
 def _find_for_full_store(partition: Partition) -> list[TrashEntry]:
     """Return the entries that this partition must purge because the object store is short of space, if any."""
     excess = space.trash_to_purge(partition)
+    # `local` is None if another partition must purge this tenant's trash first.
     if excess is None or excess.local is None:
         return []
     trash = excess.local

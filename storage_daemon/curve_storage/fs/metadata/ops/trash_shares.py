@@ -3,6 +3,13 @@
 A tenant is a namespace. A quota directory that belongs to no PVC is a tenant of its own, and so are the files outside
 all quota directories. A tenth of the store is divided equally between the tenants that have trash. A tenant's trash
 within that share is purged early only for that tenant's own writes, and only if nothing else can be freed.
+
+For example, in a store of 1,000 GiB in which four tenants have trash, each share is 25 GiB. A tenant with 60 GiB of
+trash has an *excess* of 35 GiB, which may be *purged*, that is, deleted permanently, to make room for anyone.
+
+Only data that purging would free counts as trash here. That depends on three counters of a quota directory: `shared` is
+its own data that snapshots or clones refer to as well, `borrowed` is the data that it has as a clone of another
+directory, and `lent` is the data that its files no longer have, and that only clones keep.
 """
 
 from __future__ import annotations
@@ -43,6 +50,7 @@ class LocalTrash:
 
     @property
     def summary(self) -> TenantTrash:
+        """The size and the time by which partitions decide which purges first. Files have the time 0, so they win."""
         return TenantTrash(self.bytes, 0 if self.with_files else self.quota_dirs[0].time)
 
 
@@ -106,7 +114,10 @@ def _usage_by_quota_dir(partition: Partition) -> dict[int, SpaceUsage]:
 
 
 def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
-    """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone."""
+    """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone.
+
+    For example, if the files have 100 bytes, of which 80 stay shared, purging any of them frees at most 20.
+    """
     in_files = usage.live + usage.hidden + usage.trash + usage.unlinked
     stays_shared = max(0, usage.shared - borrowed_by_trash)
     return max(0, min(size, in_files - stays_shared))
