@@ -107,6 +107,9 @@ class MdsContext:
 
         The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
         issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.
+
+        Other numbers that must never repeat use this too, such as snapshot numbers and the versions of keys.
+        `next_epoch(0)` is simply the wall time in seconds, or 1 if the clock is implausible.
         """
         now = int(self.clock.wall())
         return max(previous + 1, now if now < MAX_PLAUSIBLE_TIME else 0)

@@ -165,6 +165,10 @@ class CopysetCaller:
     async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float, work: float = 0.0) -> bytes:
         """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.
 
+        Each round tries the members in turn, and starts again early if one names a new leader. If the named leader has
+        not answered the MDS for `PARTITION_TIMEOUT`, the MDS asks for the leadership to move to a member that it can
+        reach. `work` is as in `request`. This method does not apply the concurrency limit.
+
         Raises:
             Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
         """
@@ -203,6 +207,7 @@ class CopysetCaller:
                         # This member follows a leader that the MDS cannot reach, so its redirect is useless.
                         await self._request_reachable_leader(key, target)
                         continue
+                    # Follow a redirect unless it repeats the last one, which has been tried in this round already.
                     if named and named != member and named in target.members and named != hint:
                         hint = named
                         break
@@ -255,6 +260,10 @@ class CopysetCaller:
             )
 
     async def _send_reachable_members(self, key: CopysetKey, target: CopysetLocation, reached: list[int]) -> None:
+        """Tell each of the `reached` members that these are the ones that the MDS can reach.
+
+        A follower relays this to its leader, which may then transfer the leadership to one of them.
+        """
         meta = msgspec.msgpack.encode({"group": group_id(*key), "client": "mds", "reached": reached})
         for member in reached:
             with contextlib.suppress(CurveError):

@@ -2,6 +2,10 @@
 
 When a zone is down, that is most of them. They are therefore examined in parts, each with a view of its own, so that
 the MDS can serve requests in between.
+
+A *view* is the schedulers' picture of the cluster at one moment (`view.model`), in which a copyset is called a *group*.
+Only the *suspects* are examined, a superset of the unhealthy copysets that is cheap to find. A copyset is *available*
+if it has a leader and a quorum. One in a local pool has a single replica, and is reported with its pool instead.
 """
 
 from __future__ import annotations
@@ -101,6 +105,7 @@ class CopysetSurveyor:
             keys = [key for key in suspects[first : first + COPYSETS_PER_PART] if key in tables.copysets]
             for key in keys:
                 record = tables.copysets[key]
+                # A copyset that is just handing over its leadership does not count as unavailable.
                 survey.not_available += not monitor.is_available(record, now, allow_handover=True)
                 survey.not_healthy += not monitor.is_healthy(record, now, tables.pools[record.pool].replicas)
             # The records may be inconsistent with each other during a restore.
@@ -116,6 +121,7 @@ class CopysetSurveyor:
         context = self._context
         record = context.tables.copysets[group.key]
         is_available = context.monitor.is_available(record, now, allow_handover=True)
+        # `established` means that all initial members have reported their replicas once.
         has_started = record.established and not self._is_starting(group.key, now)
         if group.is_local:
             if not is_available or context.is_lost_local(group.key):
@@ -157,6 +163,7 @@ def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView,
     survey.healthy_replicas[group.key] = sum(not view.nodes[each].failed for each in current)
     if context.is_lost_local(group.key):
         return
+    # Every replica that is lost, offline or being drained must be copied. The largest intact one gives the size.
     intact = [view.nodes[each] for each in group.members if each in view.nodes and each not in group.lost]
     missing = group.replicas - sum(not (disk.offline or disk.draining) for disk in intact)
     survey.rebuild_bytes += max(0, missing) * max((disk.size_of(group) for disk in intact), default=0)

@@ -64,6 +64,7 @@ ERROR_LOG_INTERVAL = 10.0
 SHUTDOWN_TIMEOUT = 1.5
 """Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
+"""Seconds before an MDS that was elected but could not take over campaigns again."""
 
 
 class MdsDaemon:
@@ -239,6 +240,10 @@ class MdsDaemon:
         )
 
     async def _lead_once(self) -> None:
+        """Wait to be elected, serve for one term, and resign.
+
+        Both waits may rightly last forever, so they are marked with `idle`, and `repeat` does not take them for a hang.
+        """
         # Load before campaigning, so that a standby that is already current wins instead.
         self._is_loading = True
         await self._standby.refresh()
@@ -246,7 +251,8 @@ class MdsDaemon:
         try:
             await self._take_over()
         except CurveError as error:
-            # Only a later term clears this error, so an outage of etcd would leave a standby unready forever.
+            # `_load_error` makes this MDS unready, and only a later term of its own clears it. It is therefore not set
+            # for an outage of etcd, which would leave a standby unready forever.
             is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded, NotLeader))
             self._load_error = "" if is_transient else f"cannot lead: {error}"
             log.error(
@@ -263,6 +269,7 @@ class MdsDaemon:
 
     async def _take_over(self) -> None:
         """Wait as a standby until this MDS is elected, and start its term."""
+        # Commits through this store succeed only while this MDS is the leader.
         guarded = FencedStore(self._etcd, self._election)
         following = asyncio.create_task(self._standby.follow())
         try:
@@ -326,7 +333,8 @@ class MdsDaemon:
         if term is None:
             return
         term.close()
-        # The next full collection then takes long, which is worthwhile only if there is much to free.
+        # Large tables are exempt from Python's garbage collector, and are freed only if that is undone. Its next full
+        # collection then takes long, which is worthwhile only if there is much to free.
         if term.context.tables.entries:
             unfreeze_tables()
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:
@@ -373,10 +381,12 @@ class MdsDaemon:
                 log.info("etcd is reachable", endpoints=self._etcd.endpoints)
             self._etcd_error = ""
             first = self._candidates[0] if self._candidates else None
-            # Update only on a change, because `_lead` may have set a more recent value.
+            # The first candidate is the leader. Update only on a change, because `_take_over` may have set a more
+            # recent value.
             if first != leader:
                 log.info("leader changed", leader=first.name if first else "", known=first is not None)
                 leader = self._known_leader = first
+            # After the first read, each round waits for a change.
             fetch_candidates = self._election.next_candidates
 
         await repeat("election candidates", update, interval=0, restart_helps=True, log=log)

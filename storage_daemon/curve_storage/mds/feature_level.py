@@ -3,6 +3,11 @@
 The level rises when all registered chunkservers (including offline ones) and all MDSs have supported the higher level
 for `MdsConfig.feature_level_delay` seconds without interruption, or when an administrator requests it. It never
 decreases. A chunkserver that does not support the level is rejected, and an MDS that does not support it cannot lead.
+
+The delay is the time in which an upgrade can still be rolled back. It is usually longer than a leadership term, so the
+elapsed part is saved in etcd, in counter records that serve as plain numbers here. A new leader continues from the
+saved time only if the term just before its own has saved it. A leader in between that saved nothing may have run an
+older version, which interrupts the delay. `LEVEL` is the highest level that this version supports.
 """
 
 from __future__ import annotations

@@ -98,6 +98,9 @@ class ClusterHealth:
         """Return all reasons why the cluster is not healthy, with the critical ones first.
 
         Without a `survey`, the copysets are examined at once, which can block the event loop of a large cluster.
+
+        A restore, lost or outdated metadata, and a leader that still lacks reports are each returned as the only
+        reason, because the other checks would then judge incomplete information.
         """
         context = self._context
         if restore_status := self._get_restore_status():

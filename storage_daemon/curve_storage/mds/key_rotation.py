@@ -69,7 +69,8 @@ class KeyRotation:
         rewrapped: list[EntryRecord] = []
         async for volumes in batches(chosen, _CONCURRENCY):
             rewrapped += filter(None, await gather_all([self._rewrap(volume) for volume in volumes]))
-        # A skipped copyset may have chunks of any volume, and with them the old record.
+        # Steps 3 and 4 wait while a restore of the metadata has skipped unreachable copysets. Those may have chunks of
+        # any volume, and with them the old record.
         if not restore_findings.has_skipped(tables):
             async for entries in batches(await self._replace_copies(rewrapped), _CONCURRENCY):
                 await gather_all([self._finish(entry) for entry in entries])
@@ -90,6 +91,7 @@ class KeyRotation:
                 # The version must also exceed those that a restore of etcd has forgotten.
                 entry = replace(entry, data_key=new, key_version=context.next_epoch(entry.key_version))
                 await context.state.commit(entry)
+            # With `previous`, step 1 was done earlier, and the rotation resumes at step 2.
             elif not key.previous:
                 return None
         # `curve status` reports the copysets that do not answer, and the next run tries again.

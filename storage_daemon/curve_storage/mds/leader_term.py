@@ -1,4 +1,10 @@
-"""One leadership term of the MDS: the services that exist only on the leader, and their background tasks."""
+"""One leadership term of the MDS: the services that exist only on the leader, and their background tasks.
+
+All of this is created when the MDS wins the election and discarded when it stops leading, so no state outlives a term
+except what is in etcd. The background tasks begin only once the chunkservers have *confirmed* that they have seen no
+newer metadata than etcd holds. If one has, the metadata is *refused* (`state.refusal`): requests fail, and the ordinary
+tasks end. See `topology.metadata_version`.
+"""
 
 from __future__ import annotations
 
@@ -194,6 +200,8 @@ class LeaderTerm:
     async def start(self, *, background: bool = True) -> int:
         """Load the records, start the background tasks, and return the number of records that were read.
 
+        Without `background`, no task is started, and the caller runs the background work itself.
+
         Raises:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
         """
@@ -202,12 +210,14 @@ class LeaderTerm:
         self.feature_levels.check_supported()
         await self._check_cluster_record()
         await self.version_guard.begin()
+        # Loading can take long, and nobody could report meanwhile, so all timeouts count from now.
         self.context.monitor.started = self.context.clock.monotonic()
         self._restart_timers()
         if (restore := self.context.tables.restore) is not None:
             self.restore.status = (
                 str(load_backup.interrupted_error()) if restore.loading else "the restore has just started"
             )
+            # A partly loaded backup cannot be served or completed. The MDS only waits for the restore to be repeated.
             if restore.loading:
                 self.context.state.refuse(load_backup.interrupted_error())
                 return count
@@ -333,6 +343,7 @@ class LeaderTerm:
         The loop ends with the leadership term, or when the metadata in etcd is found to be outdated. With `refused`, it
         instead runs only for as long as the metadata is considered outdated.
         """
+        # The error means that the metadata was refused, which the `until` condition below deals with.
         with suppress(CurveError):
             await self.version_guard.wait_confirmed(math.inf)
         cooldown = 0.0
@@ -362,6 +373,7 @@ class LeaderTerm:
             interval=choose_pause,
             pause_first=True,
             wake=wake,
+            # After a long run, `wake` must not cut the pause short.
             may_wake=lambda: cooldown <= interval,
             until=lambda: self._closed or (self.context.state.refusal is not None) != refused,
             restart_helps=True,

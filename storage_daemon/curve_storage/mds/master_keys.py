@@ -8,6 +8,11 @@ active key, which is discarded when the right keyring is put back. If there is n
 lists the absent keys in `Keyring.lost`. An MDS that has read them earlier then moves their data keys to the active key.
 
 A keyring is also outdated if its active key has been replaced, because that key may have leaked or been discarded.
+
+The *active* key is the one with which the keyring says to wrap. A key is identified by its *fingerprint*, because its
+name can change. To detect an outdated keyring, etcd records the order of *activations*: each key that becomes active
+gets a counter with a value above all others. After a restore of the metadata, the highest counter has an empty
+fingerprint, which means that the last active key is unknown.
 """
 
 from __future__ import annotations
@@ -123,6 +128,7 @@ class MasterKeys:
         """Return an error if another key, which is not declared lost, became active after the keyring's active one."""
         activations = _activations(tables)
         own = activations.get(self.wrapper.fingerprint(loaded.active))
+        # A key without an activation is new. A later activation does not count if it stands for a restore ("").
         if own is None or all(value <= own or key in ("", *loaded.lost) for key, value in activations.items()):
             return None
         return FailedPrecondition(
@@ -164,10 +170,13 @@ class MasterKeys:
         recorded, because it may be discarded.
         """
         if self.is_lost(wrapped):
-            # This cannot wait for an unfinished rotation, because only this process still has the master key.
+            # The key has left the keyring, but this process may have read it earlier. It is then the only place that
+            # still has the key, so this cannot wait for an unfinished rotation.
             is_due = wrapped.fingerprint.hex() in self._ever_read
         else:
-            # Any other removed key may have leaked, and its holder could plant a data key of their choice.
+            # `previous` marks an unfinished rotation, which must end first. `find_master` returns "" for a key that was
+            # removed without being declared lost. Such a key is not used even if this process remembers it: it may have
+            # leaked, and its holder could plant a data key of their choice.
             is_due = not wrapped.previous and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
         return is_due and self.error is None and self._is_recorded(tables)
 
@@ -181,6 +190,7 @@ class MasterKeys:
         except Corruption as error:
             log.error("cannot move a data key to the active master key", error=str(error))
             return None
+        # If a rotation is still unfinished, some copysets may have the key from before it, so that one stays named.
         return replace(new, previous=wrapped.previous or wrapped.fingerprint.hex())
 
     def needed_by(self, wrapped: WrappedKey) -> set[str]:

@@ -180,7 +180,8 @@ class MdsMetrics(ScrapeCollector):
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1, suspects=())
         samples += [*_sample_totals(term), *_sample_snapshots(term), *_sample_disks(context, view, now)]
         healthy_replicas = {}
-        # Before the disks have reported to a new leader, all pools would look empty and all replicas lost.
+        # Before the disks have reported to a new leader, all pools would look empty and all replicas lost. Afterwards,
+        # a copyset that the survey does not list has all its members healthy.
         if not context.monitor.in_grace(list(view.nodes), now):
             samples += [*_sample_pools(term, survey), _REBUILD.sample(survey.rebuild_bytes)]
             healthy_replicas = {key: len(record.members) for key, record in context.tables.copysets.items()}

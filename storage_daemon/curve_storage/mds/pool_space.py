@@ -1,4 +1,12 @@
-"""Account for the space of each pool: its capacity, what its volumes are charged, and what requests have reserved."""
+"""Account for the space of each pool: its capacity, what its volumes are charged, and what requests have reserved.
+
+Volumes are thin-provisioned, so admission goes by promises, not by the use of the disks. A volume is *charged* its full
+size and what its snapshots hold (see `view.ledger`). The charges and the reservations together are the *provisioned*
+bytes, which must not exceed the capacity times `over_provisioning`. All of these count one replica.
+
+Deleted volumes in the trash are charged too, but that part is *reclaimable*: they are purged early if a request needs
+the space. A *tenant* is the namespace of a volume's PVC, or else its owner.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +107,8 @@ class PoolSpace:
         freed = 0
         chosen: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
-            # An estimate can be far too high, so it must not cause a purge or a final refusal.
+            # A deleted volume is charged for all its segments until it has been measured. That estimate can be far too
+            # high, so it must not cause a purge or a final refusal.
             if estimates := self.ledger.totals(pool).estimates:
                 raise Unavailable(
                     f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "
@@ -115,6 +124,8 @@ class PoolSpace:
             pool=pool, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
             protected=self.ledger.totals(pool).reclaimable - freed,
         )  # fmt: skip
+        # The chosen volumes count as purged at once, so that no other request can claim their space or recover them.
+        # The garbage collector is told to purge them only at the end, when the request has succeeded.
         self.ledger.begin_early_purge(chosen)
         self._reserved_bytes[pool] = self._reserved_bytes.get(pool, 0) + size - inherited
         try:

@@ -1,4 +1,12 @@
-"""Run the schedulers periodically, and start the replica moves and leader transfers that they propose."""
+"""Run the schedulers periodically, and start the replica moves and leader transfers that they propose.
+
+A scheduler is a function that examines a *view*, the state of the cluster at one moment, and returns *steps*, each of
+which changes one copyset. A step that has been started is an *operation*, which heartbeat replies pass to the copyset's
+leader. The events call it an "operator", which is unrelated to the Kubernetes operator.
+
+A run has three phases, the most urgent first, because a copyset can have only one operation at a time: repair the
+*suspect* copysets, which may have a problem, then balance the replicas, and then balance the leaders.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +44,7 @@ class SchedulerLoop:
 
     def __init__(self, context: MdsContext) -> None:
         self._context = context
+        # The number of runs so far, by which the balancer examines different chunkservers each time.
         self._runs = 0
         self.wake = asyncio.Event()
         """Set when an operation finishes, so that the schedulers run immediately."""
@@ -110,7 +119,8 @@ class SchedulerLoop:
             return
         unsorted = find_suspect_copysets(tables, context.monitor, now)
         suspects = sort_by_urgency(tables, context.monitor, context.operations, unsorted, now)
-        # One incomplete copyset suffices to keep its pool from being balanced.
+        # A pool is not balanced while one of its copysets lacks a replica. Passing one such copyset per pool to the
+        # balancer tells it that, without examining all suspects again.
         incomplete: dict[Place, CopysetKey] = {}
         for first in range(0, len(suspects), COPYSETS_PER_PART):
             yield
@@ -120,6 +130,7 @@ class SchedulerLoop:
         yield
         started += filter(self._begin, self._balance(self._view(incomplete.values())))
         yield
+        # Leader balancing does not look at the suspects, so the view gets none.
         started += filter(self._begin, self._even_out_leaders(self._view(())))
 
     def _repair(self, view: ClusterView) -> list[Step]:
@@ -176,7 +187,8 @@ class SchedulerLoop:
         gone = []
         for key, step in context.operations.steps().items():
             online = context.monitor.online(step.target, now)
-            # A member can be removed while it is down. A new member gets more time than a new leader.
+            # A member can be removed while it is down. A leader transfer is canceled as soon as its target misses
+            # heartbeats (UNSTABLE), but a new member may pause until it counts as OFFLINE.
             leaves = step.kind is StepKind.REMOVE_PEER
             threshold = OnlineState.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else OnlineState.OFFLINE
             if key not in context.tables.copysets or (not leaves and online.value >= threshold.value):

@@ -2,6 +2,10 @@
 
 Both directions take several calls, which the client links with an ID of its choice. `Backup` downloads an etcd snapshot
 piece by piece. `Stage` uploads key-value pairs, and `Restore` then replaces the metadata with them.
+
+A *term* is the period in which this MDS leads. A *confirmed* term is one whose metadata the chunkservers have confirmed
+to be up to date. `Stage`, `Restore` and `GetState` do not wait for that, because they exist to repair metadata that is
+not.
 """
 
 from __future__ import annotations
@@ -126,6 +130,8 @@ class MetadataService(Service, rpc.MetadataServicer):
             if current_restore is not None and current_restore.id == request.id and not current_restore.loading:
                 # This is a retry of a request that has already succeeded.
                 return pb.Empty()
+            # `request.pairs` is the number of uploaded pairs, and 0 for an in-place restore. Pairs are missing if they
+            # went to another MDS. `surrendered` means that an earlier restore has already ended this term.
             pairs = self._staged.get(request.id, load_backup.new_pairs()) if request.pairs else None
             if mds_context.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
                 raise Aborted("the MDS leader changed while the backup was being uploaded", todo="Retry the restore")
@@ -139,6 +145,7 @@ class MetadataService(Service, rpc.MetadataServicer):
                 await self._load(term, pairs, request)
             except BaseException:
                 if pairs is not None:
+                    # Keep the upload, so that the client can retry without sending it again.
                     self._staged[request.id] = pairs
                     self._keep(request.id)
                 raise
@@ -177,7 +184,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         accepted = [
             f for f in of_kind if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)
         ]
-        # Accepting a finding that lists segments gives up their data.
+        # Accepting a finding that lists segments gives up their data. `give_up_data` deletes such a finding itself.
         for finding in accepted:
             if finding.segments:
                 await term.run(term.restore.give_up_data(finding, time_left(context)))

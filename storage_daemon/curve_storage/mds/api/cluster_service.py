@@ -52,6 +52,8 @@ class TopologyService(Service, rpc.TopologyServicer):
             id=request.chunkserver_id,
         )
         term = self._leadership.term()
+        # A disk with a secret has registered before, and brings its ID. A restore needs such disks, even those that the
+        # backup lacks, and the metadata cannot be confirmed until the restore has ended.
         is_returning = registration.secret and term.restore.running
         # Issue a new ID only from confirmed metadata, because outdated metadata could reuse the ID of another
         # chunkserver.
@@ -88,7 +90,7 @@ class TopologyService(Service, rpc.TopologyServicer):
 
     async def AbandonPool(self, request: pb.AbandonPoolRequest, context: Context[Any, Any]) -> pb.AbandonPoolReply:
         term = self._leadership.term()
-        # A restore may be waiting for the lost disk.
+        # A restore may be waiting for the lost disk, and the metadata is not confirmed until the restore has ended.
         if not term.restore.running:
             term = await self._confirmed_term(context)
         mds_context = term.context

@@ -102,6 +102,7 @@ def _volume_space(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeSpace | None
     """Return a volume's disk usage, or None if it has not been measured yet."""
     usage = term.space.ledger.usage(entry.id)
     account = term.space.ledger.account(entry.id)
+    # A volume without segments stores nothing, and so needs no measurement.
     if account is None or (usage is None and term.context.tables.allocated(entry.id)):
         return None
     return pb.VolumeSpace(
@@ -114,7 +115,10 @@ def _volume_space(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeSpace | None
 
 
 def key_uses(context: MdsContext) -> pb.KeyUses:
-    """Count the volumes, snapshots and file systems that need each master key of the keyring."""
+    """Count the volumes, snapshots and file systems that need each master key of the keyring.
+
+    An administrator removes keys that are reported as unused, so `doubt` says why the counts may be too low.
+    """
     keys = context.master_keys
     tables = context.tables
     uses = {name: pb.KeyUse(key=name, active=name == keys.wrapper.active) for name in keys.wrapper.names}
@@ -418,6 +422,8 @@ async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: 
         node = reply.nodes.add(name=name, silent_ms=int(held.silent * 1000))
         for entry in held.volumes:
             shared = entry.shared.get(name)
+            # An exclusive attachment counts as opened if it is read-only, or if a writer has opened it in this epoch,
+            # which raises `generation` above 0. For any other, a device that the node may still have is stale.
             opened = shared.opened if shared else entry.read_only_attach or entry.generation > 0
             if held.silent >= silent or not opened:
                 by = shared.by if shared else entry.attached_by

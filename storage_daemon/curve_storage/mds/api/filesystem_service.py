@@ -47,6 +47,8 @@ def build_access(
     data_key = b""
     key_error = "" if with_key else "the data key of the file system was not requested"
     try:
+        # An `unverified` mount has claimed a record that a restore recreated, which any node could do. It gets the key
+        # only if the file system is published to its node.
         if mount is not None and mount.unverified and record.data_key is not None:
             check_published(record, mount.node)
         data_key = term.filesystems.data_key_of(record) if with_key else b""

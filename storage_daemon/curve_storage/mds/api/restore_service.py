@@ -3,6 +3,9 @@
 Such a volume is usable while the snapshotclone service copies its data from a backup. That service calls `Begin`,
 `Open` and `Report`. A client that reads a block which has not arrived yet calls `Fetch`, which the MDS authorizes and
 forwards to the service.
+
+This is unrelated to a restore of the metadata. The volume's `pending_restore` names the task that fills it, and has a
+bitmap of the segments in which the backup has data.
 """
 
 from __future__ import annotations
@@ -77,6 +80,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         term = await self._term_for_client(context)
         segment = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
         expires = term.context.clock.wall() + term.context.config.token_ttl
+        # This token permits only filling the blocks that are not restored yet. It needs no attachment, and so no epoch.
         token = term.context.signer.sign(scope(RESTORE, request.volume_id), epoch=0, rights="rw", expires=expires)
         key = term.context.data_key_of(term.instant_restores.find(request.volume_id)) if request.with_key else b""
         return pb.OpenRestoreReply(segment=convert.segment(segment), token=token, data_key=key)
@@ -95,6 +99,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         index = chunk_ids.index_of(request.chunk)
         check_node(entry, calling_node())
         check_server(entry)
+        # There is nothing to fetch if the restore has finished, or if the backup has no data in this segment.
         if entry.pending_restore is None or not entry.pending_restore.covers(index):
             return pb.FetchReply()
         if not 0 < request.length <= min(_MAX_FETCH_BYTES, CHUNK_SIZE - request.offset):

@@ -1,4 +1,9 @@
-"""The gRPC service for snapshots and clones. It translates requests to `mds.snapshots`."""
+"""The gRPC service for snapshots and clones. It translates requests to `mds.snapshots`.
+
+`sn` is a snapshot's number within its volume. A *layer* is a file on a chunkserver with the blocks that were written
+after a snapshot, and its *birth* is the volume's snapshot number at that time. `record_facts` copies a volume's records
+to the chunkservers before the reply, so that an acknowledged change survives a loss of etcd.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +126,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
 
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)
+        # The snapshot is looked up twice, because it may be deleted during the measurement.
         layers = await term.meter.measure_layers(_find(term, request).volume)
         return _describe(term, _find(term, request), layers)
 
@@ -135,6 +141,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         )
         reply = pb.SnapshotList()
         async for batch in batches(found, 100):
+            # Other calls run between the batches, and may have deleted a snapshot.
             reply.snapshots.extend(_describe(term, each) for each in batch if term.context.tables.find(each))
         return reply
 
@@ -156,6 +163,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         expires = mds.clock.wall() + mds.config.token_ttl
         return pb.OpenReply(
             snapshot=_describe(term, snapshot),
+            # In a token for a snapshot, the epoch field holds the snapshot's number.
             token=mds.signer.sign(snapshot_scope(snapshot.volume), epoch=snapshot.sn, rights="r", expires=expires),
             segments=[
                 pb.SnapshotSegment(segment=convert.segment(segments[index]), born=segments[index].born)

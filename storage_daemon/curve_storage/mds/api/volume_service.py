@@ -1,4 +1,12 @@
-"""The gRPC service for volumes, attachments, sessions and segments. It translates requests to `mds.volumes`."""
+"""The gRPC service for volumes, attachments, sessions and segments. It translates requests to `mds.volumes`.
+
+A volume's *facts* are the copy of its records that some copysets keep, so that they survive a loss of etcd. A change on
+which data depends, such as a new size, epoch or writer, is not acknowledged until the facts have it. For other changes
+one attempt is made, and a background task catches up if it fails.
+
+`_confirmed_term` waits until the metadata is known to be up to date. `_term_for_client` is for clients that already use
+a volume: if etcd is empty, it also makes them wait for a restore, instead of telling them that the volume is gone.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +108,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             volume = request.volume.id
             await term.namespace.delete(path, volume, force=request.force, keep_snapshots=request.keep_snapshots)
             with suppress(NotFound):
+                # The volume is in the trash now, unless it was a directory or has been removed already.
                 volume = volume or term.namespace.find_with_deleted(path, 0)[0]
                 await term.facts.try_to_record(volume)
                 # The volume is charged for all its segments until it has been measured.
@@ -200,6 +209,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         await self._term_for_client(context)
+        # A node's certificate overrides the name in the request, which only an administrator can choose.
         node = calling_node() or request.node
         host = request.host[:_MAX_CLIENT_TEXT]
         return await self._entry(
@@ -271,6 +281,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
+        # A segment that has data in the backup is allocated even for a reader, which would otherwise take it for zeros.
         if found is None and term.instant_restores.covers(request.volume_id, request.offset):
             found = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
         elif found is None and request.allocate:

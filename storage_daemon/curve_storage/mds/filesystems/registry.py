@@ -3,6 +3,13 @@
 The MDS never contacts an object store and never modifies a partition. The client that creates or deletes a file system
 does that work between two calls to this module (see `fs.admin.lifecycle`). The recorded status lets any client resume
 after a crash.
+
+To *publish* a file system to a node is to allow that node to mount it. A *key record* is the file system's data key,
+wrapped with a master key, in the form that its partition 0 also stores (`state.key_records`).
+
+A restore of the metadata can leave two kinds of incomplete records. A file system that was created after the backup has
+only a *finding*, a notice for the administrator, until `adopt` supplies its name and store. A mount that was made after
+the backup has a record without a node, until the mount *claims* it in `open_mount`.
 """
 
 from __future__ import annotations
@@ -139,6 +146,7 @@ class FilesystemRegistry:
                 data_key = self._new_data_key(name, key_record) if encrypted else None
                 copysets = self._place_partitions(pool or DEFAULT_META_POOL, (), partitions)
                 with self._allocating_in(copysets):
+                    # IDs start from the wall time in seconds, so that none is issued again after a loss of metadata.
                     filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.next_epoch(0))
                 prefix = f"{name}-{context.rng.getrandbits(64):016x}"
                 known = FilesystemRecord(
@@ -150,6 +158,7 @@ class FilesystemRegistry:
                     created_ms=context.now_ms(),
                     data_key=data_key,
                 )
+            # A repeated creation keeps the unfinished record, but may correct the options of the store.
             record = replace(known, store_options=dict(options))
             with self._allocating_in(record.partitions):
                 await context.state.commit(record)
@@ -207,7 +216,8 @@ class FilesystemRegistry:
     ) -> FilesystemRecord:
         """Register a file system that a metadata restore has found on the metaservers but that was not in the backup.
 
-        With `trial`, the new record is returned but not stored.
+        With `trial`, the new record is returned but not stored. The client uses it to check that `store` and `prefix`
+        lead to the file system's objects.
 
         Raises:
             NotFound: The restore found no file system with this ID.
@@ -440,7 +450,9 @@ class FilesystemRegistry:
             record = self.find_ready(name)
             if mount is not None and mount.filesystem == record.id:
                 _check_mount_owner(mount.node or requested.node, node)
-                # A restore recreated this record from the metaservers, which know neither the node nor the path.
+                # A restore recreated this record from the metaservers, which know neither the node nor the path. Mount
+                # IDs are not secret, so any node could claim it. A node to which the file system is not published
+                # therefore remains `unverified`, and gets no data key until that changes.
                 if not (mount.node or mount.path):
                     mount = replace(mount, node=requested.node, path=requested.path, read_only=requested.read_only)
                     mount = replace(mount, unverified=bool(node) and node not in record.nodes)

@@ -49,6 +49,10 @@ def check_chunkserver(
     """Report a chunkserver or metaserver that is down, has halted replicas, or whose disk has failed or is full.
 
     `obstacle` says why its replicas cannot be moved, if that is so.
+
+    Only the first problem that applies is reported, apart from halted replicas. The administrative state (`admin`) is
+    READWRITE for a disk in use, and PENDING for one that is being drained. A silent disk is first UNSTABLE, and becomes
+    OFFLINE when its replicas are due to be rebuilt elsewhere.
     """
     online = context.monitor.online(record.id, now)
     state = context.monitor.servers.get(record.id)

@@ -106,6 +106,7 @@ def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float
     """Report the problems of a local pool's chunkserver that `check_local_pools` does not."""
     reasons = list[HealthReason]()
     state = context.monitor.servers.get(record.id)
+    # `check_local_pools` notices an outage only through the disk's copysets, so an empty disk is checked here.
     if not context.tables.copysets_of.get(record.id):
         reasons += (each for each in check_chunkserver(context, record, now) if each.code != "disk_full")
     elif state is not None and state.halted:

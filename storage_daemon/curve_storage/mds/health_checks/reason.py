@@ -16,7 +16,11 @@ MAX_LISTED = 5
 
 @dataclass(frozen=True, slots=True)
 class HealthReason:
-    """One reason why the cluster is not healthy. A critical reason makes it unavailable instead of degraded."""
+    """One reason why the cluster is not healthy. A critical reason makes it unavailable instead of degraded.
+
+    `code` is stable, so that programs can act on it. The IDs name the affected objects, and are 0 or empty if the
+    reason does not concern particular ones.
+    """
 
     code: str
     message: str

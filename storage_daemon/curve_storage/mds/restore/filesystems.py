@@ -1,6 +1,10 @@
 """Reconcile restored file system and mount records with the inventory of the metaservers.
 
 The MDS does not issue inode numbers, object names or mount IDs, so a restore cannot cause any of them to be reused.
+
+The *inventory* lists every partition that the metaservers hold, with the mounts that have a session in it. It is newer
+than the backup, and so corrects it. A *finding* is a record that an administrator must review: it reports a file system
+that was deleted after the backup, or stands in for one that was created after it until that one is adopted.
 """
 
 from __future__ import annotations
@@ -49,6 +53,8 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
                 puts.append(restore_findings.filesystem_deleted(filesystem_id, record.name, location))
                 deletes += [*mounts, record]
             continue
+        # Each partition lists its live sessions (`mounts`) and its closed ones (`ended`). A mount that has ended in any
+        # partition counts as ended.
         ended = {mount for partition in partitions for mount in partition.ended}
         alive = {mount for partition in partitions for mount in partition.mounts} - ended
         deletes += [each for each in mounts if each.id in ended]
@@ -74,7 +80,9 @@ def _correct_filesystem(
     if record is None:
         encrypted = any(each.encrypted for each in partitions)
         return restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record, encrypted=encrypted)
-    # Partitions are formatted in order, and one that was found may be in use.
+    # Clients use only the active partitions; the `pending_partitions` after them are merely reserved. A partition that
+    # was found may have been activated after the backup, and partitions are formatted in order, so all up to the
+    # highest one that was found count as active.
     active = max(len(record.partitions) - record.pending_partitions, max(copyset_of) + 1)
     updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
     updated = key_records.merge(updated, key_record)
@@ -98,5 +106,6 @@ def _merge_copysets(
     last = found[max(found)]
     last_pool, _ = last
     in_same_pool = [(pool, number) for pool, number in skipped if pool == last_pool]
+    # Without a suitable skipped copyset, that of the last partition stands in, because every number needs an entry.
     assumed = next((key for key in in_same_pool if key not in known.values()), last)
     return tuple(known.get(number, assumed) for number in range(max(known) + 1))

@@ -3,6 +3,11 @@
 A volume's *facts* are the copy of its records that a few copysets keep (see `volumes.facts`). A segment's chunks are
 spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk. A chunk
 has a *generation* if an earlier restore has allocated it again.
+
+The result is a set of *traces* for each volume, from which `restore.volumes` and `restore.segments` derive its records.
+"The metadata" below means the records that were loaded from the backup. A segment in it is either *recorded*, as part
+of its volume or of a snapshot, or *freed*: out of use, although its chunks remain allocated until the volume is
+removed. A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it.
 """
 
 from __future__ import annotations
@@ -89,6 +94,8 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
     remaining = iter(keys)
     turnstile = Turnstile()
 
+    # The workers share one iterator, so each copyset is asked once. The turnstile lets them decode their replies one at
+    # a time, with pauses for the event loop in between.
     async def work() -> None:
         for key in remaining:
             request = msgspec.msgpack.encode(InventoryRequest(group_id(*key)))
@@ -118,6 +125,7 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
         inventory.volumes[volume].key_records.add(record)
     for volume, epoch in reply.fences.items():
         traces = inventory.volumes[volume]
+        # A copyset remembers the removal of a volume as a special epoch.
         if epoch == DELETED:
             traces.deleted = True
         else:
@@ -144,8 +152,8 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
             # The record may predate the new allocation, and so name the wrong copysets.
             inventory.reallocated.add(segment_key)
 
-    # The parts of a freed segment are set aside. If one turns out to have data, the segment is examined again with all
-    # of them.
+    # The parts of a freed segment are set aside in `freed`. If one turns out to have data, the record is wrong, and all
+    # of them move to `found`, so that the segment is examined again.
     if segment_key in tables.freed and first_chunk not in traces.found:
         traces.freed.setdefault(first_chunk, {})[key] = part
         if not part.written:
@@ -159,7 +167,11 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
 
 
 def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) -> bool:
-    """Return whether the metadata has a segment, as part of its volume or of a snapshot, and none of it is skipped."""
+    """Return whether the metadata has a segment, as part of its volume or of a snapshot, and none of it is skipped.
+
+    False means that the segment's record must be rebuilt from its parts. That includes a segment that an earlier
+    restore has left incomplete, because the copysets that were skipped then may answer now.
+    """
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False
     segment = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))

@@ -2,6 +2,9 @@
 
 This takes many transactions. The first stores a `RestoreRecord` with `loading` set, and the last clears that flag. An
 MDS that becomes leader in between serves nothing and reports that the restore must be repeated.
+
+The `RestoreRecord` is called the *marker* here. It remains after the loading, and makes the next leader bring the
+records up to date (`restore.procedure`) before it serves them. A backup is handled as *pairs* of etcd keys and values.
 """
 
 from __future__ import annotations
@@ -105,6 +108,10 @@ def _require_cluster(cluster: ClusterRecord | None, where: str) -> ClusterRecord
 def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force: bool) -> None:
     """Raise FailedPrecondition if the backup must not replace the current metadata.
 
+    There are two checks. The backup must belong to this cluster, whose ID is taken from the configuration if it is set
+    there, otherwise from etcd, or from the disks if etcd cannot be trusted. Unless `force` is set, the present metadata
+    must also be expendable: blank, in the middle of a restore, or known to be outdated (`state.refusal`).
+
     Args:
         context: The state of the current term.
         backup: The cluster ID in the backup.
@@ -113,6 +120,7 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
     """
     tables = context.tables
     assert tables.cluster is not None
+    # An MDS that starts on an empty etcd makes up a cluster ID, so the ID of blank metadata means nothing.
     is_blank = not tables.pools and tables.restore is None
     # If the backup of the wrong cluster was loaded, allow a second restore to correct that.
     has_wrong_backup = tables.restore is not None and tables.cluster.cluster_id not in disks
@@ -173,6 +181,7 @@ def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: C
     """Return the counters and the feature level that must survive the restore, because they never decrease."""
     tables = context.tables
     if tables.cluster is None or tables.cluster.cluster_id != cluster.cluster_id:
+        # The counters of another cluster, or of the blank one on an empty etcd, say nothing about this one.
         return []
     kept: list[EtcdRecord] = []
     for name, reserved in tables.counters.items():

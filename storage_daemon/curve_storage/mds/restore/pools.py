@@ -1,4 +1,8 @@
-"""Recreate the records of pools and copysets that were created after the backup, from their leaders' reports."""
+"""Recreate the records of pools and copysets that were created after the backup, from their leaders' reports.
+
+`tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began. A
+copyset that is missing from the records would never be asked for its inventory, so its data would be overlooked.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +42,14 @@ def silent_chunkservers(
     }
     has_unknown_pool = bool(latest_pools.difference(tables.pools, tables.deleted_pools))
     added = latest_chunkservers - known.keys()
+    # Nothing is known about the shape of a pool that the backup lacks, so any silent chunkserver could hide a copyset.
     result = latest_chunkservers - heard if has_unknown_pool else set()
     for pool in tables.pools.values():
         in_use = {each.id for each in known.values() if each.place == pool.place and each.admin != RETIRED}
         silent = in_use.union(added, tables.members_in.get(pool.id, ())) - heard
         # A chunkserver that is not registered counts as a zone of its own.
         zones = {known[each].zone if each in known else each for each in silent}
+        # With fewer silent chunkservers or zones than a copyset needs, every copyset has a member that has reported it.
         if len(silent) >= pool.replicas and len(zones) >= pool.zones:
             result |= silent
     return sorted(result)
@@ -71,6 +77,7 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
     for pool_id, pool in sorted(pools.items()):
         copysets = by_pool.get(pool_id, [])
         if newest[pool.name] != pool_id:
+            # An older pool of that name is kept under another one. The name of a local pool must still end in its node.
             name = f"deleted-{pool_id}"
             _, node = split_pool_name(pool.name)
             pool = replace(pool, name=local_pool_name(name, node) if node else name)
@@ -91,6 +98,8 @@ def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: i
     [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
     # A member that is not registered counts as a zone of its own.
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
+    # A single copyset can be in the middle of a change, hence the most common number of members and the highest number
+    # of zones. The caller fills in the number of copysets.
     return PoolRecord(
         id=pool_id, name=registration.pool, replicas=replicas,
         copysets=0, scatter_width=0, zones=min(zones, replicas), kind=registration.kind, grows=True,

@@ -15,6 +15,13 @@ Every step is idempotent, and a new leadership term starts again from step 1.
 A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `volumes.facts`). Its
 *traces* are all that the copysets report about it. A copyset or chunkserver is *skipped* if it does not answer and the
 administrator has chosen to continue without it. A *finding* is a record that an administrator must review.
+
+The backup is older than the cluster, so the counters in it would issue IDs a second time. Two counters need the most
+care:
+
+- A *serial number* is the leading part of a segment's chunk IDs (see `volumes.chunk_ids`). The same counter issues
+  *generations*, which decide between two allocations of the same chunk: the higher one is valid.
+- The *stamp* is the version of the metadata as a whole, which every disk stores (see `topology.metadata_version`).
 """
 
 from __future__ import annotations
@@ -78,7 +85,9 @@ _STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5  # Serial numbers advance by 32 
 """The factor between the metadata version after a restore and the serial number of segments at which it continues.
 
 Each restore takes the serial numbers further ahead of the wall time, and only skipped copysets may have the highest
-ones. Every disk stores the metadata version, so the next restore learns from it how far they have come.
+ones. Every disk stores the metadata version, so the next restore learns from it how far they have come: `_finish` sets
+the version to at least the next serial number times this factor, and `_restored_serial` divides by it again. The factor
+is the ratio of the rates at which the two numbers follow the wall time.
 """
 
 
@@ -150,7 +159,8 @@ class RestoreProcedure:
             deleted = len(context.tables.deleted_pools)
             self._inventory = await self._take_inventory()
             async with self._abandonment_lock:
-                # Otherwise the inventory may have volumes of a pool that has just been abandoned.
+                # If a pool was abandoned while the inventory was being taken, the inventory may still have its volumes
+                # and is taken again. The lock keeps further pools from being abandoned from here on.
                 if deleted == len(context.tables.deleted_pools):
                     return await self._apply_inventory()
 
@@ -162,9 +172,11 @@ class RestoreProcedure:
         self._has_skipped = bool(self._silent) or any(pool not in meta_pools for pool, _ in self._skipped_copysets())
         self.status = "restoring the volumes"
         restored = await self._read_facts()
+        # The counters come first, because restoring a volume can itself issue IDs for directories and generations.
         await self._raise_counters(restored)
         await master_keys.forget_active_key(context.state)
         await self._raise_level()
+        # All outdated paths are freed before any is assigned, because volumes may have exchanged their paths.
         await self._vacate_paths(restored)
         async for batch in batches(restored.values(), _CONCURRENT_VOLUMES):
             await gather_all([self._restore_volume(facts) for facts in batch])
@@ -179,7 +191,9 @@ class RestoreProcedure:
         async with self._context.locks.hold(finding.id):
             every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
             segments = [each for each in every if each.first_chunk in finding.segments]
-            # A generation would make a segment supersede its successor; see `SegmentLayout._record`.
+            # A *retired* segment is one that another has replaced at the same index. It is allocated without a
+            # generation, because the next restore would otherwise take it for the newer of the two; see
+            # `SegmentLayout._assign`.
             retired = {first for first, held in tables.held.get(finding.id, {}).items() if held.retired}
             await self._allocations.announce(finding.id, [s for s in segments if s.first_chunk in retired], timeout)
             segments = [each for each in segments if each.first_chunk not in retired]
@@ -238,7 +252,10 @@ class RestoreProcedure:
     async def _take_inventory(self) -> ClusterInventory:
         """Collect the inventory of all copysets, and repeat that if it casts doubt on recorded segments.
 
-        The parts of recorded segments are not kept, to save memory, but all parts of such a segment are needed.
+        To save memory, a pass does not keep what the copysets report about segments that the metadata already has. Such
+        a record becomes doubtful if one of its chunks was allocated again, or if one of its copysets does not answer.
+        It must then be rebuilt from all reports, some of which were dropped before the doubt arose. Each pass therefore
+        starts with the doubts of the previous one, and the last pass is one that adds none.
         """
         reallocated = set[tuple[int, int]]()
         skipped = set[CopysetKey]()
@@ -278,12 +295,17 @@ class RestoreProcedure:
         # This is the wall time in seconds, unless the clock is implausible.
         now = context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
+        # Serial numbers show in the previous restore's stamp, in the segments that the backup lacks, in generations,
+        # and in each volume's last clone or rollback (even an unfinished one) and its newest snapshot.
         serials = [self._restored_serial()]
         serials += [chunk_ids.serial_of(max(each.found, default=0)) for each in traces]
         serials += [each.generation for each in traces]
         for facts in restored.values():
             serials += [facts.entry.without_pending_clone().first_serial, *(s.end_serial for s in facts.snapshots[-1:])]
         filesystem_ids = (each.filesystem for _, each in cluster_inventory.partitions)
+        # `STAMP_JUMP` serves here only as a large margin. Each `minimum` is the wall time in the counter's own unit:
+        # 1000 volume IDs, 32 serial numbers or one file system ID a second. The versions of facts need none, because
+        # `FactRecorder` starts them from the wall time in every term.
         advances = {
             "entry": _Advance(max(cluster_inventory.volumes, default=0), margin=STAMP_JUMP, minimum=now * 1000),
             chunk_ids.SERIAL: _Advance(max(serials), margin=STAMP_JUMP, minimum=(now << 5) + STAMP_JUMP),
@@ -309,7 +331,8 @@ class RestoreProcedure:
         context = self._context
         tables = self._context.tables
         inventory_of = self._inventory.volumes
-        # A volume of the backup that no copyset knows was removed since, provided that it must have left traces.
+        # A volume of the backup that no copyset knows was removed since, provided that all copysets have answered and
+        # that some of them must have known it. `inventory_of` is a defaultdict, so the assignment adds empty traces.
         for entry in tables.entries.values():
             if not (entry.directory or entry.id in inventory_of):
                 inventory_of[entry.id].deleted = not self._has_skipped and volumes.must_have_traces(tables, entry)
@@ -327,6 +350,8 @@ class RestoreProcedure:
                 facts.entry = replace(facts.entry, deleted_ms=context.now_ms())
             restored[volume] = facts
         async for facts in cooperatively(restored.values(), 20):
+            # These checks compare volumes with each other, so they need the facts of all. A group snapshot that looks
+            # incomplete is kept if copysets were skipped, because those may have the missing facts.
             volumes.settle_references(facts, restored)
             if not self._has_skipped:
                 volumes.hide_partial_groups(facts, restored)
@@ -338,6 +363,7 @@ class RestoreProcedure:
         by_version = sorted(restored, key=lambda volume: self._inventory.volumes[volume].version)
         # A later item replaces an earlier one, so each path belongs to the volume with the newest facts.
         owners = {restored[volume].path: volume for volume in by_version if restored[volume].entry.parent != TRASH_ID}
+        # A volume must also give up a path that another volume needs as a parent directory.
         directories = {path[:end] for path in owners for end, character in enumerate(path) if character == "/"}
         moved = []
         async for volume in cooperatively(restored):
@@ -385,7 +411,11 @@ class RestoreProcedure:
     async def _fence(self, entry: EntryRecord, traces: VolumeTraces, *, is_ambiguous: bool) -> EntryRecord:
         """Send a volume's epoch to the copysets that may lack it, and return the volume.
 
-        It first gets a new epoch if its writer may know other segments than the restore, or is newer than its facts.
+        The volume first gets a new epoch, which forces its writer to open it again, in three cases:
+
+        - Copysets were skipped, so the writer may use segments that the restore has not seen.
+        - `is_ambiguous` is set: the restore has chosen between several allocations, and the writer may know another.
+        - A copyset has seen a higher epoch than the facts have, so there is a writer that the facts do not describe.
         """
         context = self._context
         # A copyset with the segment of a failed allocation has missed the volume's later epochs.
@@ -415,13 +445,17 @@ class RestoreProcedure:
         context = self._context
         tables = context.tables
         volume = entry.id
+        # If `_fence` has started a new epoch, the sessions of the old one are dropped.
         writers = [each for each in facts.writers if each.epoch == entry.epoch]
         records = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
         kept = {each.key for each in records}
         recorded: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
 
-        # The finding must exist for as long as any record names a copyset in which the chunk is not allocated. A new
-        # one is therefore stored before the segments, and an old one is deleted after them.
+        # A segment is *incomplete* if some of its chunks may be in a skipped copyset. Its record then names a
+        # substitute copyset that does not have those chunks, and a `data_skipped` finding keeps clients away from it.
+        # The finding must exist for as long as such a record does, so a new one is stored before the segments, and an
+        # old one is deleted after them. A segment that an earlier restore left incomplete remains so, unless this
+        # restore has found and examined it again.
         earlier = restore_findings.incomplete_segments(tables, volume)
         incomplete = (layout.incomplete | earlier.difference(traces.found)) if self._has_skipped else set()
         if incomplete and not traces.deleted:
@@ -433,7 +467,12 @@ class RestoreProcedure:
         await self._delete([each for each in recorded if each.key not in kept])
 
     def _without_lost_key(self, latest: _RecordT, in_backup: _RecordT | None) -> _RecordT:
-        """Return a volume or file system with the backup's copy of its data key, if the latest needs a lost key."""
+        """Return a volume or file system with the backup's copy of its data key, if the latest needs a lost key.
+
+        This happens if the data key was wrapped again after the backup, with a master key that has been lost since. The
+        backup's copy then gets the highest version and is marked as an unfinished rotation (`previous`), so that
+        `key_rotation` replaces the unusable copies in the copysets.
+        """
         keys = self._context.master_keys
         new = latest.data_key
         old = in_backup.data_key if in_backup else None
@@ -486,6 +525,7 @@ class RestoreProcedure:
         stamp = max(tables.counters.get(STAMP, 0), self._version_guard.latest) + STAMP_JUMP
         stamp = max(stamp, context.next_epoch(0) * 1000 * _STAMPS_PER_MS)
         stamp = max(stamp, tables.counters[chunk_ids.SERIAL] * _STAMPS_PER_SERIAL)
+        # `settled` makes the MDS accept disks with any earlier version. A `restored_ms` of 0 would mean "never".
         cluster = replace(tables.cluster, settled=stamp, restored_ms=max(1, context.now_ms()))
         await context.state.commit(cluster, CounterRecord(name=STAMP, reserved=stamp + 1), delete=[tables.restore])
         self.status = ""

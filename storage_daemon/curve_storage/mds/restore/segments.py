@@ -12,6 +12,13 @@ An *index* is a position of 1 GiB in the volume, which may have had several segm
 - a *freed* segment, which nothing uses (`FreedSegmentRecord`).
 
 `inventory` defines the traces of a volume, the parts of a segment and the generations of chunks.
+
+For example, index 0 is allocated with serial number 100, a snapshot is taken with the range 0 to 110, and a rollback
+gives the index a new segment with serial number 120, which becomes the volume's `first_serial`. Segment 120 is then the
+present one. Segment 100 is held, because the snapshot's range includes it.
+
+A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. The *cleaner* is
+`snapshots.cleaner`, which runs once the restore has finished.
 """
 
 from __future__ import annotations
@@ -85,7 +92,8 @@ class SegmentLayout:
         self._entry = facts.entry
         self._traces = traces
         self._unreached = unreached
-        # The number and the range of serial numbers of each snapshot, oldest first.
+        # The number and the range of serial numbers of each snapshot, oldest first. All three lists are therefore
+        # sorted, and can be searched by bisection.
         self._numbers = [each.sn for each in facts.snapshots]
         self._firsts = [each.first_serial for each in facts.snapshots]
         self._ends = [each.end_serial for each in facts.snapshots]
@@ -112,11 +120,14 @@ class SegmentLayout:
         traces = self._traces
         present = self._tables.segments_of(entry.id)
         held = self._tables.held.get(entry.id, ())
+        # The existing records remain valid only if no clone or rollback has begun or ended since they were written.
         is_same = old is not None and (old.first_serial, old.pending_clone) == (entry.first_serial, entry.pending_clone)
-        # A restore that skipped the newest facts has assigned segments without knowing all snapshots.
+        # They must also have been written with knowledge of every snapshot that existed by then. That is not so if an
+        # earlier restore has skipped the copysets with the newest facts.
         known = self._tables.snapshots.get(entry.id, ())
         is_same &= old is not None and all(sn >= old.sn or sn in known for sn in self._numbers)
-        # The copysets report exactly the recorded segments and the new ones.
+        # `has_data` has a key for every segment that the copysets report. The counts match if those are exactly the
+        # recorded segments and the new ones.
         counts_match = len(traces.has_data) == len(present) + len(held) + len(traces.found)
         if is_same and counts_match:
             return sorted(self._found)
@@ -137,7 +148,8 @@ class SegmentLayout:
         segments = [self._with_birth(each) for each in segments if each.first_chunk not in self._traces.found]
         segments += [each for each, is_usable in found if is_usable]
         if self._unreached is None:
-            # The backup can be newer than the disks, if all machines were reverted to snapshots.
+            # All copysets have answered, so a recorded segment that none reports does not exist. This happens if the
+            # backup is newer than the disks, because all machines were reverted to snapshots.
             segments = [each for each in segments if each.first_chunk in self._traces.has_data]
         records = self._assign(sorted(segments, key=_serial))
         records += [each.as_freed() for each, is_usable in found if not is_usable]
@@ -149,7 +161,11 @@ class SegmentLayout:
         self.puts += [each for each in records if tables.find(each) != each]
 
     def _rebuild(self, first: int) -> tuple[SegmentRecord, bool]:
-        """Return a segment that the backup lacks, and whether a client can have learned of it."""
+        """Build a segment's record from the parts that the copysets report, and return it with whether it is usable.
+
+        A segment is not usable, and is freed, only if it is certain that no client has learned of it. A usable one is
+        added to `incomplete` if a skipped copyset may have some of its chunks, or newer allocations of them.
+        """
         parts = self._traces.found[first]
         places = _locate(parts)
         # More allocations than positions mean that some chunk is in two copysets.
@@ -163,7 +179,9 @@ class SegmentLayout:
             copysets=pack_ids(copysets), born=self._entry.sn,
         )  # fmt: skip
         segment = self._with_birth(segment)
-        # A skipped copyset may have a replacement for chunks that were given up, or whose allocation failed.
+        # Even if all chunks were found, a skipped copyset may have a replacement for them. That is possible if they
+        # have been allocated again before, if they existed during an earlier restore that may have given them up, or if
+        # they have no data, as after an allocation that failed and was repeated elsewhere.
         may_be_outdated = self._unreached is not None and (
             any(each.generations for each in parts.values())
             or _serial(segment) < self._restored_serial
@@ -186,7 +204,11 @@ class SegmentLayout:
         return max((generation for part in parts for _, generation in part.generations), default=_serial(segment))
 
     def _with_birth(self, segment: SegmentRecord) -> SegmentRecord:
-        """Return the segment with a `born` that makes it part of the first snapshot after its allocation."""
+        """Return the segment with a `born` that makes it part of the first snapshot after its allocation.
+
+        Snapshots with a number below `born` do not include the segment. `born` is only ever lowered, and stays as it is
+        if no snapshot was taken after the allocation.
+        """
         after = bisect_right(self._ends, _serial(segment))
         return replace(segment, born=min([segment.born, *self._numbers[after : after + 1]]))
 
@@ -200,6 +222,7 @@ class SegmentLayout:
 
     def _snapshots_with(self, segment: SegmentRecord) -> range:
         """Return the positions of the snapshots whose range of serial numbers includes a segment."""
+        # These are the snapshots with first_serial <= serial < end_serial.
         return range(bisect_right(self._ends, _serial(segment)), bisect_right(self._firsts, _serial(segment)))
 
     def _has_data(self, segment: SegmentRecord) -> bool:
@@ -220,10 +243,13 @@ class SegmentLayout:
             elif self._is_current(segment) or self._snapshots_with(segment):
                 used.append(segment)
             else:
-                # No snapshot includes it. The cleaner discards the data of such a held segment, and then frees it.
+                # Neither the volume nor a snapshot includes it, which the empty range from `born` to `died` expresses.
+                # The cleaner discards the data of such a held segment, and then frees it.
                 records.append(HeldSegmentRecord(segment=segment, died=segment.born))
-        # Between two rollbacks, an index is allocated again only after a failure, which leaves a segment without data.
-        # The segments of one such period are rivals, of which those with data are kept, or else the newest.
+        # A *period* is the time between two rollbacks. Segments are in the same one if they agree on whether they are
+        # current and on the last snapshot that includes them. An index normally has one segment per period, and gets
+        # another only if an allocation has failed, or a restore has skipped the first. Of such rivals, those with data
+        # are kept, or else the newest. Unless exactly one has data, it is unknown which the writer uses.
         periods = groupby(used, lambda each: (self._is_current(each), self._snapshots_with(each).stop))
         for (is_current, _), group in periods:
             rivals = sorted(group, key=self._last_allocation)
@@ -239,6 +265,9 @@ class SegmentLayout:
         if successor is None and self._is_current(segment):
             return segment
         snapshots = self._snapshots_with(segment)
+        # A held segment lives until just after the last snapshot that includes it.
         held = HeldSegmentRecord(segment=segment, died=self._numbers[snapshots[-1]] + 1 if snapshots else segment.born)
-        # Only a skipped copyset can lead to a successor. No known rollback has replaced the data, so it is not retired.
+        # Two segments of one period both count as having data only if copysets were skipped, now or by an earlier
+        # restore. The older one then ends where its successor begins. No known rollback has replaced its data, so the
+        # cleaner must not discard that. Marking the segment as `retired` already makes the cleaner skip that step.
         return held if successor is None else replace(held, died=min(held.died, successor.born), retired=True)

@@ -5,6 +5,9 @@ on a change that was not recorded, and an earlier restore of another backup may 
 
 A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `mds.volumes.facts`). Its
 *traces* are all that the copysets have reported about it (see `inventory`).
+
+A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. A *cut* is the
+versioned message that tells the copysets a volume's snapshots and the snapshot number `sn` that its writes must carry.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:
         return VolumeFacts.of(tables, tables.entries[volume])
+    # Only segments are left. The copyset of any one of them reveals the pool, and all else gets default values.
     for parts in traces.found.values():
         pool = tables.pools[min(parts)[0]].name
         return VolumeFacts(EntryRecord(id=volume, parent=ROOT_ID, name="", pool=pool), "", [], [])
@@ -59,7 +63,9 @@ def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) ->
         return next((each for each in volumes[volume].snapshots if each.sn == sn), None) if volume in volumes else None
 
     entry = facts.entry
-    # A snapshot leaves the cut only when its clones are complete, and is forgotten only when none depends on it.
+    # A missing source shows how far this clone had come. A deleted snapshot stays `readable` until all of its clones
+    # are complete, so if it is not, the pending clone has finished. Its record is removed only when no clone depends on
+    # it, so if it is gone, this clone no longer shares its data.
     if pending := entry.pending_clone:
         source = find(pending.volume, pending.sn)
         if not (source and source.readable):
@@ -73,6 +79,8 @@ def hide_partial_groups(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) 
     A group is incomplete if only some of its volumes have recorded it. No caller was told that it succeeded.
     """
 
+    # `group_cuts` lists each volume of the group with the cut version that it has once it has recorded its snapshot. A
+    # volume that was deleted since proves nothing.
     def is_missing(volume: int, cut_version: int) -> bool:
         entry = volumes[volume].entry if volume in volumes else None
         return entry is not None and entry.status != DELETING and entry.sent_cut_version < cut_version
@@ -88,9 +96,12 @@ def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Call
     That is so after an interrupted snapshot, and for the segment of a failed allocation, which never received the list.
     """
     sn = max(entry.sn, traces.sn)
+    # The first test finds the interrupted snapshot. The second applies to a volume that has cuts at all (`sn` is not 0)
+    # and has segments that the metadata lacked, any of which may be from a failed allocation.
     if traces.cut_version <= entry.cut_version and not (sn and traces.found):
         return entry
-    # The lost metadata is one version ahead of the copysets after a snapshot is taken.
+    # A `cut_version` above `sent_cut_version` makes the snapshot cleaner send the cut. One version is left out, because
+    # taking a snapshot sends version v to the copysets but stores v + 1, so that may have been issued too.
     return replace(entry, sn=sn, cut_version=next_version(max(entry.cut_version, traces.cut_version) + 1))
 
 
@@ -99,6 +110,7 @@ def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
 
     If a copyset has another version, the key rotation is marked as unfinished, so that this copy is replaced.
     """
+    # A key record begins with its version, so the greatest bytes are the newest record.
     entry = key_records.merge(entry, max(traces.key_records, default=b""))
     outdated = traces.key_records - {key_records.encode(entry)}
     if entry.data_key is None or not outdated:
@@ -109,5 +121,8 @@ def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
 
 def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:
     """Return the volume with a new epoch, which ends all sessions. Its nodes may open it again."""
+    # `attach_epoch` lets the node continue to present the epoch that it got with its attachment. A shared volume has
+    # that epoch in each of its attachments instead. `fenced_epoch` is set in advance: the caller fences the copysets
+    # before it stores the record.
     attach_epoch = 0 if entry.shared else entry.attach_epoch or entry.epoch
     return replace(entry, attach_epoch=attach_epoch, epoch=epoch, fenced_epoch=epoch, generation=0)

@@ -1,6 +1,13 @@
 """Drain chunkservers, spread replicas over zones, and balance data and copysets according to the disks' capacities.
 
 As in `view.model`, a *node* here is a chunkserver or metaserver, a *group* is a copyset, and a *place* is a pool.
+
+Each scheduler returns *steps*, the changes to start, and adds them to the view so that later decisions allow for them.
+A copyset is *idle* if it has a leader and no change in progress. A *stale holder* is a former member that has not
+deleted its replica yet, and cannot join again until it has.
+
+A disk's *share* is the bytes that it would hold if the pool were full, which is normally its capacity. Its *load* is
+its number of copysets, and its *quota* is the load that corresponds to its share.
 """
 
 from __future__ import annotations
@@ -33,6 +40,7 @@ def drain(view: ClusterView) -> list[Step]:
     steps: list[Step] = []
     failed = {node.id for node in view.nodes.values() if node.failed}
 
+    # A copyset whose moves have failed before also waits, so that it cannot occupy the only target forever.
     def can_wait(group: CopysetView) -> bool:
         return failed.isdisjoint(group.members) or bool(view.failed_attempts.get(group.key))
 
@@ -104,6 +112,7 @@ def spread(view: ClusterView) -> list[Step]:
         target = view.target_for(group, [m for m in group.members if m != member])
         if not target or not _keeps_servers(view, group, member, target):
             continue
+        # `target_for` may settle for a zone that the copyset already uses, which would gain nothing here.
         if view.nodes[target].zone not in {view.nodes[m].zone for m in group.members}:
             steps.append(view.add_step(_replace(view, group, member, target, "two replicas are in one zone")))
     return steps
@@ -137,7 +146,12 @@ def find_incomplete(view: ClusterView) -> list[CopysetView]:
 
 
 class _Balancer:
-    """Plans the moves of one run of `balance` in one pool."""
+    """Plans the moves of one run of `balance` in one pool.
+
+    For example, with an average fill of 0.50 and a tolerance of 0.05, `_low` is 0.45 and `_high` is 0.55. A disk at
+    0.60 is *relieved* (goal 1), and one at 0.40 is *topped up* (goal 2). Replicas move only to even out the numbers of
+    copysets (goal 3) if that takes neither disk past these bounds.
+    """
 
     def __init__(self, view: ClusterView, place: Place, shares: Mapping[int, float], tolerance: float, turn: int):
         self._view = view
@@ -156,6 +170,7 @@ class _Balancer:
         # The number of copysets that each chunkserver should have.
         self._quotas = {node: weight * scale for node, weight in weights.items()}
         self._count_gap = max(_MIN_COUNT_GAP, tolerance * copysets / len(shares))
+        # The chunkservers that are giving up a replica already, and how often moves to each target have failed.
         self._leaving = {step.old for step in view.steps.values() if step.kind is StepKind.CHANGE_PEER}
         self._failures = Counter[int]()
         for attempts in view.failed_attempts.values():
@@ -205,11 +220,19 @@ class _Balancer:
     # Each of these rates the move of `size` bytes for one goal. Lower is better, and None rules the move out.
 
     def _rate_relief(self, source: int, target: int, size: int) -> float | None:
+        """Rate a move off a disk that is too full. The best one leaves the fuller of the two disks the emptiest.
+
+        The target must stay clearly below the source's present fill, or the move would only shift the problem.
+        """
         if self._is_negligible(source, size) or self._fill(target, size) >= self._fill(source) - self._margin:
             return None
         return max(self._fill(source, -size), self._fill(target, size))
 
     def _rate_top_up(self, source: int, target: int, size: int) -> float | None:
+        """Rate a move to a disk that is too empty. The best one leaves the emptier of the two disks the fullest.
+
+        The target must not become too full, and the source must stay clearly above the target's present fill.
+        """
         if self._is_negligible(source, size) or self._fill(target, size) > self._high:
             return None
         if self._fill(source, -size) <= self._fill(target) + self._margin:
@@ -217,12 +240,14 @@ class _Balancer:
         return -min(self._fill(source, -size), self._fill(target, size))
 
     def _rate_count_move(self, source: int, target: int, size: int) -> float | None:
+        """Rate a move that evens out the numbers of copysets. The smallest replica is the cheapest to copy."""
         if size and (self._fill(target, size) > self._high or self._fill(source, -size) < self._low):
             return None
         return size
 
     def _is_negligible(self, source: int, size: int) -> bool:
         """Return whether a replica is far smaller than the source's others, so that moving it would hardly help."""
+        # That is, it has at most a quarter of the average size of the source's replicas.
         return 4 * size * self._view.load[source] <= self._view.stored(source)
 
     def _pair(
@@ -302,6 +327,7 @@ class _Balancer:
             return False
         # The move is optional, so leave room for the replica to grow and for errors in its size.
         size = max(view.sizes((group.key,)), view.nodes[source].size_of(group))
+        # The target must have space for two replicas of this size.
         return _keeps_servers(view, group, source, target) and view.has_free_space(target, size, 2)
 
     def _is_settled(self, node: int) -> bool:

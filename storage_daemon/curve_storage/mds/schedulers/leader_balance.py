@@ -4,6 +4,11 @@ Leadership can move only to another member of the same copyset. Where a single t
 b for one copyset and b → c for another. The scheduler repeatedly searches for the shortest chain from the chunkserver
 with the most leaders to one with at least two fewer. This reaches the best distribution that the memberships allow, and
 then moves nothing.
+
+A difference of one is left alone, because a transfer would only reverse it: 5 and 4 leaders would become 4 and 5.
+
+As in `view.model`, a *node* is a chunkserver or metaserver, and a *group* is a copyset. A copyset is *idle* if it has a
+leader and no change in progress. A node is *warmed up* once it has been online for long enough to be given leaders.
 """
 
 from __future__ import annotations
@@ -99,6 +104,7 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
 def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:
     """Plan about `limit` transfers in one pool. `count` has the leaders of each chunkserver, and is updated."""
     steps: list[Step] = []
+    # The sources that are not tried again in this run. `fewest` only serves to end the search early.
     exhausted: set[int] = set()
     sources, fewest = _rank_sources(view, pool, count)
     while sources and len(steps) < limit:
@@ -109,7 +115,9 @@ def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: in
             break
         chain, reached = _find_chain(view, pool, count, source)
         if not chain:
-            # The chunkservers reachable from this source cannot reach any others, so they have no useful chain either.
+            # Whatever a reached chunkserver can reach, this source can reach too, and none of that has two leaders
+            # fewer. A reached one with no more leaders than the source therefore has no useful chain either, unless it
+            # must give up its leaders regardless of the counts.
             exhausted.update(
                 n for n in reached if n == source or (_may_keep_leaders(view, n) and count[n] <= count[source])
             )
@@ -134,7 +142,8 @@ def _rank_sources(view: ClusterView, pool: int, count: dict[int, int]) -> tuple[
     """Return the chunkservers with the most urgent source last, and the fewest leaders of one that could take more."""
     # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
     sources = sorted(count, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
-    # Counting one that cannot take more, such as a small disk that leads all of its few copysets, would make every run
+    # `fewest` is taken only from chunkservers that could accept a leader, and is `most` if there is none. Counting
+    # another, such as a small disk that leads all of its few copysets (`load` is their number), would make every run
     # search all copysets in vain.
     most = max(count.values(), default=0)
     low = sorted((led, node) for node, led in count.items() if led <= most - 2 and led < view.load[node])

@@ -1,4 +1,15 @@
-"""Replace replicas that are lost, corrupt, or on a chunkserver that is offline."""
+"""Replace replicas that are lost, corrupt, or on a chunkserver that is offline.
+
+A replica is *lost* if it is missing or corrupt, although its chunkserver may be running. A member is *dead* if its
+replica is lost, or if its chunkserver is retired, unknown or has been down for long enough to count as offline.
+
+Each run changes one dead member of a copyset (a *group* in `view.model`), in the first of these ways that applies:
+
+1. If the copyset has more members than it needs, the dead one is only removed.
+2. If another chunkserver can take the replica, it replaces the dead member.
+3. If the member's own chunkserver works, the replica is recreated *in place*. A copyset is never reduced to a single
+   member for this.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +75,8 @@ def find_stuck_recoveries(view: ClusterView) -> list[CopysetView]:
     for group in find_damaged(view):
         dead = next(m for m in group.members if _is_dead(view, group, m))
         remaining = [m for m in group.members if m != dead]
+        # Temporary obstacles do not count: a target that is busy with another copy, or one that is a former member and
+        # must first delete its old replica.
         anywhere = replace(group, stale_holders=frozenset())
         if len(group.members) <= group.replicas and not free.target_for(anywhere, remaining):
             result.append(group)

@@ -1,4 +1,9 @@
-"""Keep the number of members of each copyset equal to its pool's replica count, and remove leftover learners."""
+"""Keep the number of members of each copyset equal to its pool's replica count, and remove leftover learners.
+
+A *learner* is a joining member that receives data but does not vote yet. As in `view.model`, a *group* is a copyset and
+a *node* is a chunkserver or metaserver. Only the *suspect* copysets, which may have a problem, are examined, and only
+while they are *idle*: with a leader, and with no other change in progress.
+"""
 
 from __future__ import annotations
 

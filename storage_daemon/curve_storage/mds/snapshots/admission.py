@@ -2,6 +2,10 @@
 
 A clone writes to the disks of its source, so the space of the pool says little about whether it fits. It also keeps
 every snapshot in its chain alive, and reads through all of them.
+
+A *chain* is the snapshots that a volume reads through: a clone of a clone has a chain of two. `EntryRecord.sources`
+lists a volume's own links as (volume ID, snapshot number). A clone has one in another volume, and a rollback adds one
+in the volume itself. To *flatten* a volume is to copy the shared data into it, which ends the chain there.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
 
     A chain does not count as long if a volume in it is already getting such a copy (is being flattened).
     """
+    # Only the nearest `LONG_CHAIN` links matter. One that is being flattened will cut the chain short by itself.
     for length, reader in enumerate(_links(tables, entry), start=1):
         if reader.flattening or length == LONG_CHAIN:
             return not reader.flattening
@@ -59,6 +64,8 @@ def may_grow(ledger: SpaceLedger, entry: EntryRecord) -> bool:
     limit for deleted volumes.
     """
     totals = ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
+    # `kept` is what the tenant's deleted volumes store for snapshots and clones, and `limit` the sum of the snapshot
+    # space limits of its existing volumes.
     return entry.parent != TRASH_ID or totals.kept <= totals.limit
 
 
@@ -101,6 +108,8 @@ def check_disks(
         if tables.members_in[pool][disk] == len(tables.pool_copysets[pool]):
             continue
         capacity, used = context.disk_usage(disk)
+        # The clone must fit next to what other volumes have allocated, even if they have not written it yet. It must
+        # also fit into the free space, which snapshots and the trash reduce without counting as allocated.
         room = int(capacity * factor) - tables.allocated_on(disk)
         if not is_successor:
             room = min(room, int((capacity - used) * factor))

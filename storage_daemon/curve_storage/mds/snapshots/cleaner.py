@@ -3,6 +3,9 @@
 A *cut* is the list of a volume's snapshots that its copysets are sent (`volumes.cuts`). A *hidden* snapshot is one that
 users no longer see. A *held* segment was replaced by a rollback, and is kept for snapshots. To *retire* a segment is to
 make its copysets discard the data that no snapshot includes.
+
+A *purged* volume was deleted permanently (status DELETING). It is *removable* once no snapshot or clone needs its data,
+and is then left to `volumes.gc`.
 """
 
 from __future__ import annotations
@@ -95,6 +98,11 @@ class SnapshotCleaner:
                 tables.changed_layered.add(volume)
 
     async def _clean(self, volume: int) -> None:
+        """Advance one volume through all kinds of work, in the order in which each enables the next.
+
+        A completed clone may let a hidden snapshot go. That changes the cut, and held segments are freed only after the
+        cut has been sent.
+        """
         entries = self._tables.entries
         await self._clones.complete(volume, _TIMEOUT_SECONDS)
         async with self._context.locks.hold(volume):
@@ -129,6 +137,7 @@ class SnapshotCleaner:
         if entry is None or entry.pending_clone or volume not in tables.held:
             return
         new = [each for each in tables.held[volume].values() if not each.retired]
+        # The copysets are asked without the lock, so that one that is down does not block the volume.
         await self._retire(volume, (each.segment for each in new))
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)
@@ -136,7 +145,9 @@ class SnapshotCleaner:
                 return
             async for batch in batches(new, MAX_CHANGES):
                 await context.state.commit(*(replace(each, retired=True) for each in batch))
-            # A copyset receives cuts only while it has a segment, so it must first learn of every deleted snapshot.
+            # A copyset receives cuts only while it has a segment of the volume. It must therefore learn of every
+            # deleted snapshot before a segment is freed, or it would keep that snapshot's data. Freeing takes two
+            # changes.
             if entry.sent_cut_version == entry.cut_version:
                 async for batch in batches(list(tables.held[volume].values()), MAX_CHANGES // 2):
                     snapshots = tables.snapshots.get(volume, ())

@@ -4,8 +4,13 @@ A clone and a rollback are the same operation: the volume gets new segments in t
 and their chunks start with the snapshot's contents. The operation takes effect when `EntryRecord.pending_clone` is
 committed. The volume cannot be used until `Clones.complete` has carried it out, which can be repeated after a crash.
 
-A clone *shares* the data of its source snapshot until it is *flattened*, which copies that data. `sn` is the number of
-a snapshot. `volumes.cuts` and `volumes.facts` define cuts and facts.
+A clone *shares* the data of its source snapshot until it is *flattened*, which copies that data. The segments that a
+rollback replaces are *held*: kept for the snapshots that include them.
+
+`sn` is a snapshot number. A volume's own `sn` is the number that its writes carry, and is above those of all its
+snapshots. A segment belongs to the snapshots from the number at which it was `born` until the one at which it `died`.
+A *cut* tells the copysets a volume's `sn` and its list of snapshots (`volumes.cuts`). The *facts* are the copy of its
+records that some copysets keep for a restore of the metadata (`volumes.facts`).
 """
 
 from __future__ import annotations
@@ -132,6 +137,8 @@ class Clones:
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self.complete(entry.id, timeout)
             return self._namespace.find_volume("", entry.id)
+        # Cloning the present contents takes a snapshot. The node's cache is flushed for it before the source is locked,
+        # because the flushed writes may need that lock to allocate segments.
         flushed = not sn and await self._snapshots.prepare(volume)
         try:
             # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
@@ -174,6 +181,7 @@ class Clones:
                 todo="Make a full copy instead",
             )
         names = paths.split_new(target.path)
+        # What the clone shares with a deleted source is charged to the pool already, and is not needed twice.
         inherited = self._space.ledger.inheritance(volume, (snapshot or source).size)
         with self._space.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
@@ -275,7 +283,13 @@ class Clones:
         return self._namespace.find_volume("", volume)
 
     async def _with_pending_clone(self, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:
-        """Return a volume with a pending clone of, or rollback to, a snapshot. The caller stores it."""
+        """Return a volume with a pending clone of, or rollback to, a snapshot. The caller stores it.
+
+        All new segments share one serial number, the leading part of their chunk IDs. It also encodes the volume's new
+        `sn`, which `birth_of` extracts. The serial number thus determines every new segment record, and a repeated
+        `complete` arrives at the same ones. The new `sn` is above the numbers of the source snapshot and of all the
+        volume's own, so none of those includes the new segments.
+        """
         serial = await chunk_ids.reserve_for_clone(self._context, max(entry.sn, snapshot.sn + 1))
         return replace(
             entry,
@@ -286,7 +300,11 @@ class Clones:
         )
 
     async def complete(self, volume: int, timeout: float) -> None:
-        """Carry out the volume's pending clone or rollback, if it has one."""
+        """Carry out the volume's pending clone or rollback, if it has one.
+
+        Every step can be repeated. The segments may be stored before their chunks exist, because no client can open the
+        volume until the last commit removes `pending_clone`.
+        """
         context = self._context
         tables = self._tables
         timeout = min(timeout, context.config.fence_timeout)
@@ -296,13 +314,17 @@ class Clones:
                 return
             # From here on, a restore of the metadata completes the operation too.
             await self._facts.record(volume, timeout)
+            # In a rollback, the former writers of the old segments are fenced before those are replaced.
             entry = await self._attachments.fence(entry, timeout)
             sources = tables.segments_at(pending.volume, pending.sn)
             async for indices in batches(sorted({*tables.segments_of(volume), *sources})):
                 await context.state.commit_in_batches(self._new_segments(volume, pending, sources, indices))
+            # The stored segments now count against the disks, so the reservation is no longer needed.
             self._admitted.pop(tables.path(entry), None)
             segments = tables.segments_of(volume).copy()
             copysets = tables.copysets_with_layers(volume)
+            # The new segments may be in copysets that the volume has not used. These need its epoch, key and cut before
+            # its chunks. Epoch 1 is the first, and has no earlier writer to fence.
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
             await self._facts.send_key(entry, copysets, timeout)
@@ -310,7 +332,9 @@ class Clones:
             async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
                 requests = _clone_requests(volume, pending, (sources[index] for index in indices))
                 await self._caller.request_all(MessageType.CLONE, requests, timeout)
-            # Cloning has allocated the chunks that have a source, but without a generation.
+            # CLONE has allocated the chunks that have a source, which leaves the empty segments. After a restore of the
+            # metadata, all are allocated again with `pending.generation`, so that they supersede the chunks that the
+            # interrupted attempt may have left in other copysets.
             remaining = (segments[index] for index in segments if pending.generation or index not in sources)
             await self._allocations.announce(volume, remaining, timeout, generation=pending.generation)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
@@ -329,6 +353,8 @@ class Clones:
             template = sources.get(index) or present[index]
             first = chunk_ids.first_chunk(pending.serial, index)
             if (old := present.get(index)) is not None:
+                # Skip a segment that an earlier attempt has replaced. Any other is recorded as held before it is
+                # overwritten, so that a crash in between cannot lose it.
                 if old.first_chunk == first:
                     continue
                 records.append(HeldSegmentRecord(segment=old, died=born))

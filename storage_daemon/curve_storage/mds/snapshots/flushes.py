@@ -1,4 +1,11 @@
-"""Ask the machine that writes to a volume to write back its cache. Volume hosts collect the requests by long polls."""
+"""Ask the machine that writes to a volume to write back its cache. Volume hosts collect the requests by long polls.
+
+This happens before a snapshot, so that it includes data that applications have written but not synced. The MDS does not
+call the nodes. `flush` instead leaves a request, the volume host picks it up with `poll`, and reports with `finish`.
+
+A *host* is the ID of a machine. `EntryRecord.hosts` lists the machines that have written to the volume during its
+present attachment, so `hosts[-1]` is the current writer, and the list is empty if there has been none.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +19,7 @@ from curve_storage.mds.state.records import EntryRecord
 from curve_storage.model.holder import get_node_name
 
 FLUSH_TIMEOUT_SECONDS = 2.0
+"""How long a snapshot waits for the flush. It is then taken anyway, and is recorded as not flushed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +41,7 @@ class Flushes:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._requests: dict[int, _Request] = {}
+        # The event that ends each waiting poll, with the host that is polling.
         self._polls: dict[asyncio.Event, str] = {}
 
     async def flush(self, entry: EntryRecord) -> bool:

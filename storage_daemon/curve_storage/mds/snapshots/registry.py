@@ -11,6 +11,10 @@ If the third step is never reached, the cleaner sends the pending cut, which rem
 
 A *cut* is the versioned list of a volume's snapshots, which its copysets apply (`volumes.cuts`). It is *pending* while
 `sent_cut_version` is behind `cut_version`. The *facts* are the copy of its records in the copysets (`volumes.facts`).
+
+Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
+Taking it therefore means raising the volume's number to s + 1. A *hidden* snapshot is one that users do not see,
+because it was deleted or was taken only to make a clone. The *cleaner* is the background task in `snapshots.cleaner`.
 """
 
 from __future__ import annotations
@@ -48,11 +52,18 @@ from curve_storage.untrusted import shell_word
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
 _FAILOVER_SNAPSHOTS = 4
-"""How many more a standby volume may have: a final point, a diverged snapshot, a received point and one to revert."""
+"""How many more snapshots a replication may take of a standby volume, so that the limit cannot block a failover.
+
+It needs four: a final point, a diverged snapshot, a received point and one to revert. A *point* is a replicated state
+of the volume, and a *diverged* snapshot keeps the writes that a forced failover has abandoned.
+"""
 MAX_GROUP_SIZE = 32
 """The records of a group and of its volumes must fit into one etcd transaction."""
 HOLD_SECONDS = 1.0
-"""The longest time for which a group snapshot holds writes."""
+"""The longest time for which a copyset delays (*holds*) its replies to writes during a group snapshot.
+
+The copyset ends the hold by itself after this time, so that an MDS that fails cannot stall the writers.
+"""
 _USABLE_PART_OF_HOLD = 0.9
 """Leaves a margin for chunkservers whose clocks run faster than that of the MDS."""
 _DELETE_TIMEOUT_SECONDS = 1.0
@@ -157,6 +168,7 @@ class Snapshots:
                 return existing
             if not unique_name:
                 return await self.take(drafts, timeout, holder)
+            # The locks do not exclude a request for other volumes with the same name, which has no record yet.
             if name in self._names_being_taken:
                 raise Unavailable("another snapshot with this name is being taken", where=name, todo="Retry")
             self._names_being_taken.add(name)
@@ -208,8 +220,10 @@ class Snapshots:
 
         Return whether no earlier write can still be in a cache.
         """
+        # The volume is not locked, and may change while its space is measured, so it is checked again afterwards.
         await self._meter.check_limit(self._check_ready(volume), for_backup=for_backup)
         entry = self._check_ready(volume)
+        # Without a writer, and without an attachment that permits one, there is no cache to flush.
         if not self._sessions.live_writers(volume) and (entry.read_only_attach or entry.holder is None):
             return True
         return not skip_flush and await self._flushes.flush(entry)
@@ -252,12 +266,16 @@ class Snapshots:
         entries = []
         snapshots = []
         cuts = []
+        # A segment that is allocated from now on has a higher serial number. A restore of the metadata uses this to
+        # tell which segments the snapshots include.
         end_serial = await chunk_ids.reserve(context)
         # Equal times show that snapshots were taken together.
         now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume, holder)
-            # The snapshot's number is at least the one that writes carry now. Later writes carry the next one.
+            # The snapshot's number must be at least 1, and at least the one that writes carry now. `next_epoch` is not
+            # specific to epochs: `next_epoch(n - 1)` returns n, or the wall time in seconds if that is higher, so that
+            # no number or version is issued again after a loss of metadata.
             sn = context.next_epoch(max(entry.sn, 1) - 1)
             version = context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
@@ -265,6 +283,8 @@ class Snapshots:
             snapshots.append(replace(snapshot, first_serial=entry.first_serial, end_serial=end_serial))
             cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
         if drafts[0].group:
+            # With these, a restore of the metadata can tell whether every volume of the group has recorded its
+            # snapshot.
             group_cuts = tuple((each.id, each.cut_version) for each in entries)
             snapshots = [replace(each, group_cuts=group_cuts) for each in snapshots]
         names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
@@ -295,14 +315,23 @@ class Snapshots:
             ) from error
 
     async def _send_pending_cut(self, volume: int, timeout: float) -> None:
-        """Announce the volume's present number, because a copyset accepts only one further number from a writer."""
+        """Send a volume's pending cut, such as that of a failed snapshot, before another snapshot is taken.
+
+        A writer may bring a new snapshot number to a copyset before the cut does, but a copyset accepts only one number
+        that no cut has confirmed. All copysets must therefore have the present number before the next is issued.
+        """
         entry = self._tables.entries[volume]
         if entry.sent_cut_version != entry.cut_version:
             await self._facts.record(volume, timeout)
             await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
 
     async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
-        """Cut several volumes so that no write is acknowledged after one cut and before another."""
+        """Cut several volumes so that no write is acknowledged after one cut and before another.
+
+        After its cut, each copyset holds its replies to the volume's writes. An application thus cannot make a write
+        that depends on one which the snapshots lack. This is certain only if the last cut is committed before the first
+        hold can have expired, so a slower attempt fails.
+        """
         clock = self._context.clock
         limit = HOLD_SECONDS * _USABLE_PART_OF_HOLD
         targets = [(cut, self._tables.copysets_with_layers(cut.volume)) for cut in cuts]
@@ -348,16 +377,22 @@ class Snapshots:
             await gather_all([self._cuts.synchronize(volume, _DELETE_TIMEOUT_SECONDS) for volume in volumes])
 
     async def release_hidden(self, volume: int) -> None:
-        """Clean up a volume's deleted (hidden) snapshots, and remove the records of those that no volume depends on.
+        """Clean up a volume's hidden snapshots, as far as the volumes that depend on them allow.
 
-        The snapshots are dropped from the list that is sent to the copysets, which then keep only the data that clones
-        need. The caller must hold the volume's lock.
+        - If no volume depends on a snapshot, its record is deleted.
+        - If a clone of it, or a rollback to it, is unfinished, it stays in the cut, because the copysets need it for
+          that.
+        - Otherwise its record stays but is no longer `readable`. This drops it from the cut, and the copysets then keep
+          only the data that its clones need.
+
+        A change leaves the cut pending. The caller must hold the volume's lock.
         """
         context = self._context
         tables = self._tables
         unused = list[SnapshotRecord]()
         unreadable = list[SnapshotRecord]()
         for snapshot in tables.snapshots_of(volume):
+            # The changes must fit into one transaction with the volume's record. The cleaner continues with the rest.
             if snapshot.hidden and len(unused) + len(unreadable) < MAX_CHANGES - 1:
                 dependants = tables.dependants_of(snapshot)
                 if not dependants:
