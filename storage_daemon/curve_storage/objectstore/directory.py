@@ -1,6 +1,10 @@
 """An object store that keeps each object as a file, in a local directory or one that all nodes have mounted.
 
 The local store of the obstore library is not used, because it does not fsync what it writes.
+
+An object name has at most one slash, so the files are at most one directory below the root. A file is written in place,
+so a reader can see a put that is half done. The *marker* is the object that identifies the file system to which the
+store belongs.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ class DirectoryStore:
         self._root = root
         self.where = str(root)
         self._known_directories: set[str] = set()
+        """The subdirectories that have been created and synced already, so that a put can skip those steps."""
 
     async def prepare(self) -> None:
         def create() -> None:
@@ -81,6 +86,8 @@ class DirectoryStore:
             finally:
                 os.close(file)
         except OSError:
+            # The directory may have been removed, so the next put creates it again. A file that existed before is kept,
+            # because it may hold an acknowledged object.
             self._known_directories.discard(directory)
             if new:
                 with suppress(OSError):
@@ -104,6 +111,7 @@ class DirectoryStore:
                 # If the marker is unreadable too, the whole disk has failed and may recover, so the object is not
                 # reported as corrupt.
                 with open(self._root / MARKER_NAME, "rb") as mark:
+                    # Drop the marker from the page cache, so that the read tests the disk.
                     os.posix_fadvise(mark.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                     mark.read(1)
                 raise Corruption(
@@ -140,6 +148,7 @@ class DirectoryStore:
         """Yield the object names that sort after `after`, in order. With `directory`, yield only those in it."""
         with os.scandir(self._root) as entries:
             selected = [entry for entry in entries if not directory or entry.name == directory]
+            # With its slash, a subdirectory sorts exactly where the names of its objects do.
             tops = sorted(f"{entry.name}/" if entry.is_dir() else entry.name for entry in selected)
         for top in tops:
             if not top.endswith("/"):

@@ -42,7 +42,9 @@ _MAX_HOPS: Final = 5
 RELAY_SECONDS = 60.0
 """Seconds for which requests go through a standby server before the active one is tried directly again."""
 _HOLDER_PING_TIMEOUT: Final = 2.0
+"""Seconds in which a holder that a redirect has named must answer a ping."""
 _SERVICE_PING_TIMEOUT: Final = 0.4
+"""Seconds in which a new connection to the Service must answer a ping before another one is tried."""
 _SERVICE_PINGS: Final = 8
 
 
@@ -66,10 +68,14 @@ class ObjectServerClient:
         self._renew = renew
         self._timeout = TIMEOUT
         self._holder: ObjectServerHolder | None = None
+        """The holder that answered the last request directly, or None if requests go to the Service."""
         self._suspect_holder = False
+        """Whether a server has failed this client since the last success. Requests pass this on to the server."""
         self._relay_until = 0.0
+        """Until this time on the event loop's clock, requests ask a standby to relay them instead of redirecting."""
         self._connecting = asyncio.Lock()
         self._next_search = 0.0
+        """The earliest time for `_connect_to_service` to ping again, after all its pings have gone unanswered."""
 
     async def prepare(self) -> None:
         await self._call(protocol.PREPARE, ObjectRequest(self._filesystem))
@@ -127,7 +133,17 @@ class ObjectServerClient:
     async def _attempt(
         self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
-        """Send a request to the active object server, following redirects, and return the reply's payload."""
+        """Send a request to the active object server, following redirects, and return the reply's payload.
+
+        Each round of the loop is one *hop*, which goes to `holder` or, if that is None, to the Service. Its outcome
+        decides what follows:
+
+        - A reply ends the attempt, and the next request goes the same way.
+        - NotLeader leads to the holder that it names, or back to the Service if it names none.
+        - A broken connection or an unanswered ping leads back to the Service, unless this was a new connection to the
+          Service already.
+        - A timeout of the request itself ends the attempt, and gives the next one twice the time.
+        """
         if self._holder and not self._channels.channel(self._holder.address).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.
@@ -136,6 +152,7 @@ class ObjectServerClient:
             await self._channels.drop(gone.address)
         holder = self._holder
         hops_left = _MAX_HOPS
+        # Whether the previous hop has named `holder`, as opposed to its being remembered from an earlier request.
         redirected = False
         while True:
             address = holder.address if holder else self._address
@@ -166,11 +183,14 @@ class ObjectServerClient:
                 holder = protocol.get_redirect_target(error)
                 redirected = holder is not None
             except (Unavailable, DeadlineExceeded) as error:
-                # The server itself returned this error, so the connection works.
+                # An error of the connection names its address. Any other was returned by the server, so the connection
+                # works.
                 if error.where != address:
                     raise
                 self._suspect_holder = True
                 timed_out = isinstance(error, DeadlineExceeded)
+                # After a redirect, the standby that sent it is known to be reachable while the holder is not. After a
+                # timeout, the link to the holder may be broken in the same way. Relaying avoids that link.
                 if timed_out or redirected:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
                 # A ping has a short timeout of its own, which says nothing about the timeout of requests.
@@ -215,6 +235,7 @@ class ObjectServerClient:
             self._next_search = loop.time() + TIMEOUT
 
     async def _drop_connection(self, holder: ObjectServerHolder | None, channel: Channel) -> None:
+        # A concurrent request may have found a new holder meanwhile, which must not be forgotten.
         if self._holder == holder:
             self._holder = None
         await self._channels.drop(channel.address, channel)

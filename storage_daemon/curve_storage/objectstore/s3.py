@@ -3,6 +3,10 @@
 It uses the obstore library, which reports the HTTP status and the S3 error code only in the text of its errors. This
 module parses them to tell a full bucket, a refused object and an outage apart. The library's options are fixed for each
 client, so there is one client for each purpose, such as uploads with a CRC.
+
+A *refusal* is an error that may apply to one object for ever, such as AccessDenied. Wrong credentials look the same,
+but are an outage that callers should wait out. To tell the two apart, the store reads the *marker*, the object that
+identifies the file system. Only if access to that is not denied too does a refusal count as permanent.
 """
 
 from __future__ import annotations
@@ -60,13 +64,17 @@ _MIN_WINDOWED_BYTES = 256 * 1024
 Small downloads say little about the speed of the link, and must not wait behind large ones.
 """
 _UNLIMITED = timedelta(days=1)
+"""Disables the library's limit on the duration of a request. Only a lack of progress is to cause a timeout."""
 REFUSAL_GRACE_SECONDS = 15.0
 """How long a refused upload is retried before it fails. A new key or policy takes some seconds to propagate."""
 _MAX_TRACKED_REFUSALS = 4096
 _MIN_CRC_BYTES = MiB
 """The size in bytes from which an upload is protected by a CRC, if possible, instead of the much slower SHA-256."""
 _MAX_FAILED_PROBES = 3
-"""How often an upload with a wrong CRC may fail with an unexpected error, which the CRC itself may have caused."""
+"""How often a probe (see `_try_upload_with_crc`) may fail with an unexpected error before the CRC is given up.
+
+The wrong CRC itself may be the cause of such errors, in which case large uploads would otherwise never succeed.
+"""
 _WRONG_CRC = {"x-amz-checksum-crc64nvme": "AAAAAAAAAAE="}
 _CHECKSUM_MISMATCH_CODES = frozenset({"BadDigest", "XAmzContentChecksumMismatch"})
 
@@ -151,7 +159,8 @@ class S3Store:
         config: Any = dict(self._options)
         config.pop("timeout", None)
         client: Any = {"allow_http": True, "timeout": _UNLIMITED}
-        # The library counts the time spent on sending as time without progress.
+        # The library counts the time spent on sending as time without progress, so `UploadMonitor` times uploads
+        # instead.
         if not purpose.startswith("upload"):
             client["read_timeout"] = timedelta(seconds=self._timeout)
         if purpose == "upload_with_crc":
@@ -193,6 +202,8 @@ class S3Store:
                 if len(data) < _MIN_CRC_BYTES or not await self._try_upload_with_crc(name, data):
                     await self._upload("upload", name, data)
             except BaseError as error:
+                # An error that is raised again here becomes Unavailable or NoSpace. That is always so for the marker,
+                # because its refusal concerns the whole store.
                 if name == MARKER_NAME or not _may_be_permanent(error) or not await self._stays_refused(name, error):
                     raise
                 raise InvalidArgument(
@@ -207,6 +218,12 @@ class S3Store:
 
         Some servers ignore the CRC, and would store data that was corrupted on its way. The first upload therefore has
         a correct SHA-256 and a wrong CRC. Later uploads omit the SHA-256 only if the server has noticed the mismatch.
+
+        That first upload is the *probe*. `_large_uploads` records the result:
+
+        - "upload_with_wrong_crc": The server is untested, so the next large upload is a probe.
+        - "upload_with_crc": The server has rejected a wrong CRC, so it verifies them.
+        - "upload": The server ignores or refuses the CRC, or a probe is running. Only the SHA-256 is used.
         """
         purpose = self._large_uploads
         if purpose == "upload":
@@ -308,6 +325,7 @@ class S3Store:
                 await obstore.delete_async(self._client(), names)
                 return
             except (BaseError, FileNotFoundError) as error:
+                # Servers that lack or forbid bulk deletion answer with one of these. Try the objects one by one.
                 if _status(error) not in (400, 403, 404, 405, 501):
                     raise
         client = self._client("single_delete")

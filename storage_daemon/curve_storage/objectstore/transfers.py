@@ -42,6 +42,7 @@ class TransferWindow:
         try:
             result = await transfer(allowed)
         except TimeoutError:
+            # The limit may be far above the number of running transfers, and halving only it would then change nothing.
             self.limit = max(1, min(self.limit, self._active) // 2)
             if alone:
                 self.timeout_factor = min(self.timeout_factor * 2, MAX_TIMEOUT_FACTOR)

@@ -1,9 +1,9 @@
 """Time out uploads that make no progress, using the kernel's TCP counters.
 
 The S3 library reports neither the progress of an upload nor the socket that carries it. This module therefore reads
-`TCP_INFO` of the process's sockets, and considers every connection that could be carrying the upload. Others can only
-postpone the timeout until their own request has been answered. The requests themselves are not touched, so the method
-works with any credentials, encryption settings, proxy and CA.
+`TCP_INFO` of the process's sockets, and considers every connection that could be carrying the upload. One that in fact
+carries another request can postpone the timeout, but only until that request has been answered. The requests themselves
+are not touched, so the method works with any credentials, encryption settings, proxy and CA.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class Connection:
 
     def follow(self, previous: Connection, now: float) -> None:
         """Set `moved_at`, the time of the upload's last progress, by comparing with the previous sample."""
+        # If the peer has sent data, the request counts as answered. `moved_at` then keeps its default, so that the
+        # progress of a finished request does not postpone the timeout of another.
         if self.received == previous.received:
             moved = previous.has_backlog and self.acknowledged > previous.acknowledged
             self.moved_at = now if moved else previous.moved_at
@@ -76,7 +78,10 @@ def _read_connections(now: float) -> dict[str, Connection]:
 
 
 def upload_deadline(connections: Iterable[Connection], start: float, timeout: float, reply_timeout: float) -> float:
-    """Return when an upload that began at `start` times out unless it makes further progress."""
+    """Return when an upload that began at `start` times out unless it makes further progress.
+
+    `timeout` applies while any candidate connection has bytes left to send, and `reply_timeout` once none has.
+    """
     # The server is silent between the TLS handshake and its reply. A connection on which it has spoken more than one
     # timeout after the start therefore carries other requests.
     candidates = [each for each in connections if each.received_at <= start + timeout]

@@ -5,6 +5,7 @@ crash left the directory, and waits until the cluster is healthy. `down` stops w
 
 A playground is a complete Curve cluster that runs as local processes, with all its files in one directory. Its volume
 host serves volumes and mounts through data processes, and its keeper holds their file descriptors across restarts.
+The *state file*, `state.json`, has the settings and records each process that `up` starts.
 Every process carries the playground's random mark in its environment, by which unrecorded ones are found.
 """
 
@@ -241,6 +242,7 @@ class Playground:
             if running_copy is not None:
                 layout.state.processes[program.name] = (running_copy.pid, running_copy.started)
                 continue
+            # Without a keeper, mounts may have lost their last descriptor. They must go before the volume host starts.
             if program.name == "keeper":
                 self._clean_dead_mounts(layout)
             self._progress(f"starting {program.name}")
@@ -292,6 +294,7 @@ class Playground:
             keyring.load(options.encryption_keys)
             keys = str(options.encryption_keys.absolute())
         changes_keys = keys != known.encryption_keys
+        # Stop the snapshotclone service, so that `up` starts it again with the new settings.
         if (store, keys) != (known.backup_store, known.encryption_keys):
             known.backup_store = store
             known.encryption_keys = keys
@@ -309,6 +312,7 @@ class Playground:
         running = [name for name in known.processes if is_alive(known.identity(name))]
         if not running:
             self._stop_orphans(known)
+        # While any daemon runs, the ports must stay: it occupies its own, and has read those of the others.
         choose_ports(known, replace_taken=not running)
         state.save(self.directory, known)
         layout.write()
@@ -519,6 +523,7 @@ class Playground:
             if cleanup.mounts_of_devices(layout.host_root):
                 self._progress("unmounting file systems on volumes")
                 is_all_running = all(is_alive(layout.state.identity(name)) for name in process_names(layout.state))
+                # If a daemon is down, the flush may never complete, so it gets only a short time.
                 timeout = WRITE_BACK_TIMEOUT if is_all_running else 5.0
                 problems += await asyncio.to_thread(cleanup.unmount_filesystems, layout.host_root, timeout=timeout)
             if is_alive(layout.state.identity("volumehost")):
@@ -529,6 +534,7 @@ class Playground:
             layout.state.processes.clear()
             state.save(self.directory, layout.state)
             layout.client_file.unlink(missing_ok=True)
+            # Deleting the directory while something is mounted in it would descend into that mount.
             if delete and not (cleanup.fuse_mounts(layout.host_root) or cleanup.loops_under(layout.host_root)):
                 self._progress("deleting data")
                 self._delete()

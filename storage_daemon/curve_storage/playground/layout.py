@@ -26,7 +26,9 @@ DEFAULT_DISK_SIZE = 4 * GiB
 NODE = "playground"
 PORTS = range(21000, 32000)
 LOG_SEGMENT = 16 * MiB
+"""The size of each file of a server's write-ahead log."""
 READY_CHUNKS = 4
+"""The number of empty chunk files that a chunkserver prepares before it is ready, and keeps in stock afterwards."""
 # The maximum length of a Unix socket path in bytes (`sun_path` without its terminator).
 MAX_SOCKET_PATH_BYTES = 107
 # Examples of the longest socket paths below the playground's directory, without and with file systems.

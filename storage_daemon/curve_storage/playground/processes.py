@@ -137,6 +137,7 @@ def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: st
     started = identity(child.pid)
     # The process is meant to outlive this one and is monitored through /proc. This stops Popen from tracking it.
     child.returncode = 0
+    # If the process has exited already, no process matches this start time, so it counts as dead.
     return started or ProcessIdentity(child.pid, -1)
 
 

@@ -13,6 +13,11 @@ A replica whose directory or log is damaged is never restarted empty under the s
 if it had made no earlier promises. It stays out of service and is reported as corrupt, and the MDS replaces it.
 
 Data written by a newer version is not damage. It is left untouched, and its replica votes but applies nothing.
+
+A replica has two parts. Its directory holds the *state machine*, which is its data as of a checkpoint. Its Raft votes
+and entries are in the write-ahead log that all groups of the disk share, and that the Raft *host* manages. A replica is
+created in its directory first and in the log second, and is removed from the log first. A directory without a record in
+the log is therefore either an interrupted creation, if it has applied no entry, or else unusable.
 """
 
 from __future__ import annotations
@@ -34,7 +39,11 @@ from curve_storage.telemetry import logs
 
 DAMAGED = "damaged"
 _MIN_TRASH_TIMESTAMP = 1_000_000
-"""Trash entries with a smaller Unix timestamp were already being deleted, so no retention applies to them."""
+"""Trash entries whose suffix is below this number are deleted regardless of the retention period.
+
+To delete a directory, a chunkserver moves it to the trash with a small counter in place of the Unix time, and recycles
+its files in the background. Such an entry was therefore being deleted already.
+"""
 _ATTEMPTS = 8
 _RETRY_DELAY_SECONDS = 0.25
 """Seconds between attempts at a startup step on a full disk. A deleted file's space is not freed immediately."""
@@ -101,6 +110,7 @@ class Copysets(Generic[MachineT]):
         """
         await self._retry_if_disk_full(self._finish_installs)
         for directory in sorted(self.root.iterdir()):
+            # `load` deals with these directories.
             if (group := _group_of(directory)) is None or _is_unfinished(directory):
                 continue
             try:
@@ -110,6 +120,7 @@ class Copysets(Generic[MachineT]):
             await asyncio.sleep(0)
 
     def _load_machine(self, group: int) -> MachineT:
+        """Return the state machine that `preload` has read or raise its error, or else read the state machine now."""
         loaded = self._preloaded.pop(group, None)
         if isinstance(loaded, (Corruption, NewerVersion)):
             raise loaded
@@ -168,6 +179,7 @@ class Copysets(Generic[MachineT]):
                 )
                 self.newer.add(group)
                 continue
+            # The replica has applied entries, but its votes and its log are gone, so it must not serve again.
             if index:
                 await self._mark_damaged(group, "the write-ahead log has no record of this replica", None)
             else:

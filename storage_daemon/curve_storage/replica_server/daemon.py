@@ -2,6 +2,10 @@
 
 A server calls the startup steps in this order: `open`, `connect`, `join`, `create_host`, `replay`,
 `start_heartbeats` and `started`. `stop` undoes the steps that have run.
+
+The *Raft host* runs all Raft groups of the disk, and owns their common write-ahead log. The *mark* is the file in which
+the disk remembers the newest version of the MDS's metadata, the MDS's time and the election timeout (see
+`disk.metadata_version`).
 """
 
 from __future__ import annotations
@@ -111,6 +115,7 @@ class ReplicaDaemon:
         """
         config = self.config
         self.loop = asyncio.get_running_loop()
+        # Read the identity without writing first, so that a disk too broken to be locked can still be reported.
         self.identity = identity_file.peek(config.data)
         self._failure_reporter = DiskFailureReporter(config.data / LAST_FAILURE, self.cluster_clock, config.tls)
         lock = identity_file.lock(config.data)
@@ -168,6 +173,7 @@ class ReplicaDaemon:
             self.status = "waiting for the MDS to register this disk"
             self.identity = await self._register()
         else:
+            # The server does not wait for this, so that it can serve its replicas while no MDS is available.
             self.start(self._register_again())
 
     def create_host(
@@ -272,6 +278,9 @@ class ReplicaDaemon:
         """Handle a new MDS leader's request for a heartbeat.
 
         If heartbeats have not started yet, register again instead.
+
+        The leader asks because it serves only after servers have confirmed that they have seen no newer metadata. A
+        registration carries the disk's metadata version too.
         """
         if self.heartbeat is not None:
             self.heartbeat.report()
@@ -302,7 +311,8 @@ class ReplicaDaemon:
         self.mark.pending_registrations += 1
         try:
             await self._register()
-            # After a rejection the count stays raised, which keeps the disk's timestamp from advancing.
+            # Registration is where the MDS detects a disk that was restored from an old copy, by its old timestamp.
+            # After a rejection the count stays raised, so that the timestamp does not advance and hide that.
             self.mark.pending_registrations -= 1
         except FailedPrecondition as error:
             self.failed(error)
@@ -346,6 +356,7 @@ class ReplicaDaemon:
             return
         self._stopping = True
         self.status = "stopping"
+        # With a failed disk, the server must stop as soon as possible. The other members elect new leaders.
         if self.failure is None:
             await self._transfer_leaderships()
         await self._tasks.cancel_and_wait()

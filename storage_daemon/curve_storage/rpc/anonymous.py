@@ -3,6 +3,9 @@
 gRPC accepts connections in its own threads, and can only refuse the newest ones when it has too many. This module
 applies the rule of `curve_storage.system.listener` instead: it closes the oldest connections of the address that has
 the most.
+
+A connection is *anonymous* until its first call, which proves that the client has a valid certificate. gRPC does not
+expose its connections, so a *sweep* finds them among the process's sockets, and resets the excess.
 """
 
 from __future__ import annotations
@@ -59,6 +62,8 @@ class AnonymousConnections:
             self._is_sweep_pending = False
 
     def _update(self, connections: dict[Peer, int]) -> None:
+        """Sort the open `connections` into authenticated and anonymous ones, and forget those that have been closed."""
+        # Index the names that gRPC uses by plain host:port, the form that can be derived from a socket.
         names = {unquote(name).partition(":")[2]: name for name in self._authenticated}
         self._authenticated.clear()
         self._anonymous = {peer: each for peer, each in self._anonymous.items() if peer in connections}
@@ -70,6 +75,12 @@ class AnonymousConnections:
                 self._anonymous[peer] = descriptor
 
     def _evict(self) -> None:
+        """Reset the anonymous connections beyond the limit, taking them from the addresses that have the most.
+
+        A connection's rank is the number of newer ones from the same IP address, with its age as the tie-breaker. If
+        address A has three connections and B has one, A's rank 2, 1 and 0 from the oldest, and B's ranks 0. The highest
+        ranks go first, so B can lose its connection only when A is down to one.
+        """
         newer: defaultdict[str, int] = defaultdict(int)
         ranks: dict[Peer, tuple[int, int]] = {}
         for age, peer in enumerate(reversed(self._anonymous)):

@@ -64,6 +64,7 @@ _RECONCILED: Final = _methods("replications.v1.Replications", "Apply")
 """The changes that a controller repeats every few seconds. Identical repetitions are rate-limited."""
 
 _BURST: Final = 20
+"""How many lines of one kind pass at once. After those, one passes every `_INTERVAL_SECONDS`."""
 _INTERVAL_SECONDS: Final = 60.0
 _MAX_TEXT_LENGTH: Final = 256
 _MAX_ITEMS: Final = 100
@@ -189,6 +190,11 @@ class AuditInterceptor(aio.ServerInterceptor):
             self._log_change(origin, method, request, result)
 
     def _log_change(self, origin: _Origin, method: str, request: Message, result: str) -> None:
+        """Log a call that may have changed something, with the rate limit that suits its caller and its result.
+
+        For an administrator, only identical repetitions of a failed or reconciled call are limited. For anybody else,
+        all calls of a method with the same result share a limit, which varying the request cannot evade.
+        """
         limit_by: Hashable | None
         if not _is_administrator(origin):
             limit_by = result
@@ -218,7 +224,10 @@ class AuditInterceptor(aio.ServerInterceptor):
 
 
 def _is_administrator(origin: _Origin) -> bool:
-    """Return whether a caller that was not refused is an administrator, as one without a role then is."""
+    """Return whether the caller of a call that was not refused is an administrator.
+
+    A server that requires roles refuses a caller without one, and any other server treats it as an administrator.
+    """
     return origin.role in (caller_identity.ADMINISTRATOR.uri, _NO_ROLE)
 
 

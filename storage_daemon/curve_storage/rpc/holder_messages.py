@@ -1,6 +1,9 @@
 """Convert between the holder of a volume (`model.holder`) and its protobuf message.
 
 The holder is whatever a volume is attached to: a node, an object server, a replication, or one of Curve's own tasks.
+
+The holder of a replication's standby volume also says what the volume contains: nothing, a recovery point, or a state
+between two points (see `model.standby_content`).
 """
 
 from __future__ import annotations

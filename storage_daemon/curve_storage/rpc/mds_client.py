@@ -6,6 +6,9 @@ If the leader is alive but unreachable from this client, the call is relayed thr
 
 A call with `wait_for_ready=False` makes only one round, and ends when the leader refuses it. This is for calls that
 thousands of clients repeat on their own, whose retries would otherwise overload the MDS that is taking over.
+
+A *refusal* is an Unavailable error that the leader itself has returned, for example because it is not ready to serve
+yet. A failure to connect has the same type, and is recognized by its `where`, which is "MDS " and the address.
 """
 
 from __future__ import annotations
@@ -260,6 +263,8 @@ class _Method:
         # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
         refusal: CurveError | None = None
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        # The addresses of this round. A hint to one of them is not followed, because two instances can name each other
+        # during an election, and the call would then circle without a pause.
         tried: set[str] = set()
         address = group.current
         while True:
@@ -279,6 +284,7 @@ class _Method:
                     except (NotLeader, Unavailable, DeadlineExceeded) as failed:
                         if isinstance(failed, Unavailable) and not failed.where.startswith("MDS "):
                             refusal = failed
+                # This also applies if relaying has failed: the link to the leader may work again.
                 if hint and hint not in tried and (wait_for_ready or refusal is None):
                     group.current = address = hint
                     continue
@@ -290,6 +296,7 @@ class _Method:
             except DeadlineExceeded as error:
                 # This instance may be paused, so start the next call at another one.
                 group.current = group.next_address(address)
+                # The attempt had only the time that earlier ones left, so their errors explain the failure better.
                 if errors and loop.time() >= deadline - _MIN_ATTEMPT_SECONDS:
                     errors[address] = error
                     raise refusal or self._deadline_error(errors, limit) from error

@@ -37,13 +37,17 @@ _LONG_POLLS = ("PollFlushes", "/Fetch")
 _SLOW = 1.0
 """Calls that take longer than this many seconds are logged as warnings."""
 _MAX_ANONYMOUS = 2048
-"""Leaves room for the handshakes of the clients that reconnect all at once after a failover."""
+"""The limit on connections that have not made a call yet (see `anonymous`).
+
+It leaves room for the handshakes of the clients that reconnect all at once after a failover.
+"""
 
 log = logs.get("rpc.server")
 # This stands for aio.ServicerContext, whose type parameters are of no use here.
 _Context = Any
 _Handler = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 _anonymous: WeakKeyDictionary[aio.Server, AnonymousConnections] = WeakKeyDictionary()
+"""Passes the connection limiter of each server from `create_server` to `listen`."""
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
@@ -201,6 +205,7 @@ def _prepare_socket(path: Path) -> None:
 
 
 _running = TaskSet(ignore_exception)
+"""Keeps the running handlers from being garbage collected after their callers have gone."""
 
 
 def _metadata(details: grpc.HandlerCallDetails, name: str) -> str:

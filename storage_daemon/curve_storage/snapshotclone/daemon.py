@@ -1,4 +1,9 @@
-"""One instance of the snapshotclone service. It runs the tasks while it leads the election, and otherwise stands by."""
+"""One instance of the snapshotclone service. It runs the tasks while it leads the election, and otherwise stands by.
+
+The instance that leads is the *active* one, and a *term* is one period of its leadership. Everything that runs tasks is
+created at the start of a term and discarded at its end. The servers and the check of the *store*, which is the backup
+target, run on every instance. `Repository` is the part of the store that holds the backups of volumes and files.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,10 @@ from curve_storage.wire.channel import split_address
 _RETRY_SECONDS = 2.0
 _PROBE_SECONDS = 30.0
 _CHECKS_PER_WRITE = 120
-"""A bucket with versioning or object lock keeps every probe, so a working store is written to only once an hour."""
+"""The number of read-only checks of a working store between two checks that write, which makes one write an hour.
+
+Writes are kept rare because a bucket with versioning or object lock keeps every object that is written.
+"""
 _RESUME_SECONDS = 60.0
 
 _leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
@@ -87,6 +95,7 @@ class SnapshotCloneDaemon:
             self._etcd.set_endpoints(config.etcd.endpoints)
         if self._config.store is not None:
             options = self._config.store.read_options()
+            # The open stores share this dictionary, and notice when its content changes.
             self._store_options.clear()
             self._store_options.update(options)
         if self._repository is not None:
@@ -153,6 +162,7 @@ class SnapshotCloneDaemon:
         exported: list[ScrapeCollector] = []
         try:
             if self._repository is not None:
+                # The previous leader may have created or deleted backups since this process last listed them.
                 self._repository.expire_listing()
             await manager.runner.resume()
             replications = ReplicationManager(context, self._replication_store)
@@ -208,6 +218,7 @@ class SnapshotCloneDaemon:
 
         A store that only refuses writes leaves the instance ready, because restores and deletions must go on.
         """
+        # The read-only checks that remain until the next write. Every check writes while writes fail.
         checks_left = 0
         _store_writable.set(1)
 

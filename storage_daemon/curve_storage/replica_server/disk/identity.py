@@ -97,6 +97,7 @@ def load(directory: Path) -> DiskIdentity:
     except FileNotFoundError:
         return _new(directory)
     except OSError as error:
+        # Loading writes to the disk if it repairs one copy. A full disk must not keep the server from starting.
         intact = peek(directory)
         if error.errno not in NO_SPACE or not intact.uuid:
             raise

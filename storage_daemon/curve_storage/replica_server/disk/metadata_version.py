@@ -4,6 +4,9 @@ The version is a `MetadataMark`: the cluster ID, an MDS leader term and a stamp.
 metadata (see `curve_storage.mds.topology.metadata_version`). The file also holds two values that the next start needs:
 the MDS's last known time, because no MDS may be available then, and the election timeout, because leases based on it
 may still be running.
+
+The stamp is a counter that rises as the metadata changes. The file also serves the opposite check: `kept_ms` reveals to
+the MDS that this disk has been rolled back.
 """
 
 from __future__ import annotations
@@ -43,10 +46,10 @@ class MetadataVersionFile:
         self.now_ms = 0
         """The MDS's last stored Unix time in milliseconds, or 0 if it is unknown."""
         self.kept_ms = 0
-        """A timestamp in milliseconds that dates this disk's content, so that the MDS notices a disk restored from a
-        copy.
+        """A counter in milliseconds that dates this disk's content, so that the MDS notices a restored copy of it.
 
-        It starts as `now_ms` and advances with it, but never goes back. See `mds.topology.disk_rollback`.
+        It starts as `now_ms` and advances with it, but never goes back. The MDS remembers the value from heartbeats,
+        and rejects a registration that has a much lower one. See `mds.topology.disk_rollback`.
         """
         self.pending_registrations = 0
         """The number of registrations that the MDS has not answered yet. Until it has, `kept_ms` must not change.

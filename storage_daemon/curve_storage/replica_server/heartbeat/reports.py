@@ -59,7 +59,10 @@ def report(
 
 
 def _progress(status: GroupStatus) -> int:
-    """Return a number that changes, at most once per `_PROGRESS_STEP`, while a membership change advances."""
+    """Return a number that changes, at most once per `_PROGRESS_STEP`, while a membership change advances.
+
+    It is the time of the last progress in units of that step. The MDS needs only to see that it changes.
+    """
     return max(0, int(status.change_advanced / _PROGRESS_STEP))
 
 
@@ -118,8 +121,9 @@ def voters_after(order: mds_pb2.CopysetOrder, membership: Membership) -> tuple[i
     elif order.kind == mds_pb2.CopysetOrder.CHANGE_PEER:
         desired.discard(order.old)
         desired.add(order.target)
+    # A learner is a member that is catching up and has no vote. An unfinished change can leave one behind.
     leftover = order.kind == mds_pb2.CopysetOrder.REMOVE_PEER and order.target in membership.learners
-    # Any change removes leftover learners, even a change to the same voters.
+    # Any change removes such learners, so an order to remove one is carried out as a change to the same voters.
     if desired == voters and not leftover:
         return None
     if not desired:

@@ -8,6 +8,9 @@ is dropped; the MDS repeats it if it is still needed.
 
 The *signature* of a replica is a tuple of its reported values, with which a change is detected cheaply. The *mark* is
 the newest version of the MDS's metadata that this disk has seen (see `disk.metadata_version`).
+
+The *epoch* of a copyset is the version of its membership, and an order names the epoch for which the MDS has planned
+it.
 """
 
 from __future__ import annotations
@@ -92,11 +95,13 @@ class HeartbeatSender:
         self._interval = interval
         self._full_every = full_every
         self._max_quiet_seconds = 0.0
+        """For how long the MDS allows heartbeats without changes to be skipped, according to its last reply."""
         self._beats = 0
         self._want_full = True
         self._requested = asyncio.Event()
         self._is_requested = False
         self._last: mds_pb2.HeartbeatRequest | None = None
+        """The last heartbeat that the MDS has accepted, without its timestamp."""
         # The signature of the last report that the MDS has acknowledged for each group.
         self._sent: dict[int, tuple[object, ...]] = {}
         self._tasks = TaskSet()
@@ -148,6 +153,7 @@ class HeartbeatSender:
         try:
             reply = await self._mds.heartbeat.Report(request, timeout=max(3.0, 3 * self._interval))
         except CurveError as error:
+            # The changes in this request have been taken from the Raft host, which does not return them again.
             self._want_full = True
             if str(error) != self.problem:
                 log.warning("failed to send a heartbeat to the MDS; will retry", error=str(error))
@@ -224,6 +230,7 @@ class HeartbeatSender:
             size = self.replica_size(status.group) if status.role is Role.LEADER else None
             signatures[status.group] = reports.signature(status, unreached, behind, size)
             if known.get(status.group) != signatures[status.group]:
+                # A replica is halted if it has stopped applying entries because the next one needs a newer version.
                 halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
                 changed_reports.append(reports.report(status, unreached, halted_ms, behind, size))
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
@@ -301,6 +308,8 @@ class HeartbeatSender:
         """
         if group in self._copysets.by_group:
             status = self._host.status(group)
+            # The replica may have been added to the group again since the order. An order with epoch 0 skips this
+            # check.
             newer = epoch and epoch < status.membership.epoch
             if newer or (status.role is Role.LEADER and self._host.member_id in status.membership.voters):
                 log.warning(

@@ -2,6 +2,15 @@
 
 What that interface calls a snapshot is a backup here. A user may act only on the volumes and backups that it owns,
 except for `root`.
+
+A *clone task* is a task of the service that has a `user`, which only this interface sets. A *lazy* clone is usable
+before its data has been copied, and to *flatten* it is to copy that data. The requests map to tasks as follows:
+
+- Clone of a backup: a "restore". If lazy, it is `instant`, and copies its data while the volume is in use.
+- Clone of a volume: a "clone", which shares the source's data, if it is lazy and in the same pool. Otherwise a "copy".
+- Recover: a "restore" whose target `replaces` the existing volume.
+
+`Task.flatten` records that the user has called Flatten.
 """
 
 from __future__ import annotations
@@ -64,7 +73,7 @@ _CLONING = 1
 _RECOVERING = 2
 _ERROR = 5
 _META_INSTALLED = 7
-# The values of `NextStep`, by the name of the task's current step.
+# The numbers of the original Curve's clone steps, which `NextStep` reports, by the name of the task's current step.
 _NEXT_STEP = {"snapshot": 0, "create": 0, "clone": 0, "fill": 4, "flatten": 4, "publish": 6}
 _END_STEP = 8
 
@@ -336,10 +345,12 @@ def _source_of(task: Task) -> str:
 
 def _status_of(task: Task) -> int:
     """Return the `TaskStatus` that the interface reports for a task."""
+    # Clients expect a lazy clone to keep this status until they call Flatten, even if the copy has finished.
     if task.instant and task.volume_id and not (task.flatten or task.error):
         return _META_INSTALLED
     if not task.ended:
         return _RECOVERING if task.target.replaces else _CLONING
     if task.error:
         return _ERROR
+    # A "clone" task ends as soon as its volume is usable. Flatten starts it again.
     return _META_INSTALLED if task.kind == "clone" and not task.flatten else _DONE

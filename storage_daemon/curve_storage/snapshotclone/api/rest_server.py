@@ -96,6 +96,8 @@ class RestServer:
             return HTTPStatus.UNAUTHORIZED, result(
                 Code.INVALID_USER, "send a valid user and password (at least 16 characters) by basic authentication"
             )
+        # From now on, the limit on connections counts this one for its user, because a proxy gives many users one
+        # address.
         self._listener.assign(transport, f"user {user}")
         if (method, path) != ("GET", PATH) or len(dict(pairs)) != len(pairs):
             return HTTPStatus.BAD_REQUEST, result(Code.BAD_REQUEST, f"send GET {PATH}, with each parameter once")
@@ -112,6 +114,7 @@ class RestServer:
         with suppress(ValueError, OSError):
             user, _, password = base64.b64decode(encoded, validate=True).partition(b":")
             if scheme.lower() == "basic" and _USER.fullmatch(user) and len(password) >= _MIN_PASSWORD_BYTES:
+                # Each user has a file with its password. `_USER` admits no name that could lead out of that directory.
                 expected = (self._config.users / user.decode()).read_bytes().strip()
                 return user.decode() if hmac.compare_digest(password, expected) else ""
         return ""

@@ -6,6 +6,10 @@ a time, which is the set of objects that the backups of one volume share, and so
 
 Nothing is deleted from a series if one of its indexes cannot be read, if the parent of a running backup was deleted, or
 if the series belongs to another cluster and has changed.
+
+The objects of a series are mostly *packs*, which hold the data. Each complete backup has an *index*, which lists the
+packs that it uses. A running backup has only a *checkpoint* object, and shares the packs of an earlier backup, its
+*parent*. A pass stores the names of the unused objects, the *marks*, in the series for the next pass to compare.
 """
 
 from __future__ import annotations
@@ -44,8 +48,10 @@ MIN_VERIFICATION_PASSES = 30
 """The passes over which the verification of all data is spread, unless the daily limit requires more."""
 _STATE_NAME = "collector"
 _TICKS_PER_INTERVAL = 144
+"""How often the time waited is stored during one interval. With a daily pass, that is every ten minutes."""
 _RETRY_SECONDS = 60.0
 _MAX_MARKED_OBJECTS = 250_000
+"""The most unused objects that a pass marks in one series. Later passes mark the rest."""
 _MAX_MARKS_BYTES = 32 * MiB
 
 _deleted = metrics.counter("curve_snapshotclone_collected_bytes_total", "Unused backup data that was deleted")
@@ -127,6 +133,7 @@ class _Usage:
         header = index.header
         self.backups[header.id] = header.created_ms
         self.clusters.add(header.cluster_id)
+        # To verify a pack, one needs its key and whether it is encrypted, which an index states for all its packs.
         merged = self.indexes.setdefault(bool(header.key), Index(BackupHeader(id=header.id, key=header.key)))
         merged.keys |= index.keys
         merged.packs |= index.packs
@@ -236,7 +243,11 @@ class Collector:
         return {task.id: task for task in running if format.series_of(task.id) == series}
 
     async def _read_usage(self, series: str, begun: Collection[str]) -> _Usage:
-        """Read the indexes that are listed, and ask for those of the other backups that are known to have begun."""
+        """Read the indexes that are listed, and ask for those of the other backups that are known to have begun.
+
+        `begun` has the IDs of the backups that have a checkpoint or are running. Asking for their indexes keeps a
+        listing that omits one from costing a complete backup its data.
+        """
         usage = _Usage()
         listed = await self._repository.list_ids(series)
         for backup_id in sorted(listed.union(begun)):
@@ -248,7 +259,8 @@ class Collector:
                     usage.unreadable = error
             except UNREADABLE as error:
                 usage.unreadable = error
-        # A volume whose backups all fail must get its space back too.
+        # A volume whose backups all fail must get its space back too. It has no index that names its cluster, so a
+        # checkpoint tells whether the series is this cluster's own.
         for backup_id in sorted(begun):
             if usage.clusters or usage.unreadable:
                 break
@@ -267,6 +279,7 @@ class Collector:
         is_own: bool,
     ) -> None:
         """Delete the objects that the previous pass found unused too, and mark the other unused ones for the next."""
+        # Marks of any other pass are left over, and are collected like other unused objects.
         own_marks = [MARKS + state.previous, MARKS + state.current]
         used = {*map(checkpoint_name, usage.backups), *own_marks}
         for index in usage.indexes.values():
@@ -283,8 +296,10 @@ class Collector:
             await self._context.table.confirm_leadership()
             await self._repository.delete_objects(series, sorted(garbage))
             _deleted.inc(sum(objects[name] for name in garbage))
+            # The next pass compares its fingerprint with this one, so this one must not include the deleted objects.
             left = {name: size async for name, size in cooperatively(objects.items()) if name not in garbage}
             now = Marks([name for name in unused if name in left], await _fingerprint(left))
+        # The previous marks have served their purpose. Those of this pass exist only if it is repeating this series.
         if obsolete := [name for name in own_marks if name in objects]:
             await self._repository.delete_objects(series, obsolete)
         if now.unused:
@@ -321,7 +336,8 @@ class Collector:
         damaged = set()
         async for pack, length in cooperatively(index.packs.items()):
             place = int.from_bytes(hashlib.sha256(pack).digest()[:6]) / (1 << 48)
-            # The hashes lie on a circle, of which each pass verifies the next arc.
+            # The hashes lie on a circle, of which each pass verifies the next arc. For example, with a position of 0.99
+            # and a share of 0.03, the packs from 0.99 to 1 and from 0 to 0.02 are due.
             is_due = (place - state.position) % 1 < share
             if is_due or pack in suspect:
                 await asyncio.sleep(context.rate_limit.take(length, context.clock.monotonic()))

@@ -1,4 +1,8 @@
-"""Back up the cluster's metadata at regular intervals, while this instance is active."""
+"""Back up the cluster's metadata at regular intervals, while this instance is active.
+
+A metadata backup is a snapshot of etcd. Its *manifest* describes it, and its *serial* number orders it among the
+cluster's backups without relying on a clock (see `store.metadata_store`).
+"""
 
 from __future__ import annotations
 
@@ -101,13 +105,15 @@ class MetadataSchedule(ScrapeCollector):
             try:
                 serial = await self.store.next_serial(cluster_id, await self._find_newest(cluster_id))
             except Corruption:
-                # Deleting the forged backup must help without a restart.
+                # A forged backup has used up the serial numbers. Forget it, so that deleting it from the store helps
+                # without a restart.
                 self.newest = None
                 raise
             created_ms = int(context.clock.wall() * 1000)
             try:
                 with tempfile.TemporaryFile() as file:
-                    # A rotation may move data keys from one master key to another meanwhile.
+                    # The manifest lists the master keys without which a restore could not decrypt the data keys in the
+                    # snapshot. A rotation may move those to another master key meanwhile, so ask both before and after.
                     keys = await self._list_needed_keys()
                     await metadata_backup.fetch(context.mds, file)
                     keys |= await self._list_needed_keys()
@@ -131,6 +137,7 @@ class MetadataSchedule(ScrapeCollector):
         return {each.key for each in uses.keys if each.volumes or each.deleted_volumes or each.filesystems}
 
     async def _find_newest(self, cluster_id: str) -> Manifest | None:
+        """Update `newest` from the store and return it. A listing that omits the known backup does not set it back."""
         known = [self.newest] if self.newest and self.newest.cluster_id == cluster_id else []
         found = [*known, *await self.store.read_newest(cluster_id, 1)]
         self.newest = max(found, key=lambda each: each.serial, default=None)

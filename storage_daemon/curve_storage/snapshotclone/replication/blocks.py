@@ -1,4 +1,9 @@
-"""Read changed blocks from a snapshot and write them to a volume, in batches of bounded size."""
+"""Read changed blocks from a snapshot and write them to a volume, in batches of bounded size.
+
+A replication uses this to send the difference between two snapshots to the other site, where each batch travels as one
+object, and to revert a standby volume to a snapshot. A `ChunkChange` has a bitmap of the changed blocks of one chunk.
+An `Extent` is a range with its new data, and stands for a discard if the data is empty.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ def _list_ranges(change: ChunkChange, with_data: int, start: int) -> list[_Chang
     `with_data` is the bitmap of the chunk's blocks that have data. Ranges with data are cut so that any fits a batch.
     """
     skipped_blocks = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
+    # Clear the bits of the blocks before `start`.
     changed = (change.bitmap >> skipped_blocks) << skipped_blocks
     discarded = replace(change, bitmap=changed & ~with_data)
     written = replace(change, bitmap=changed & with_data)
@@ -143,7 +149,10 @@ async def write(volume: BlockVolume, extents: Sequence[Extent]) -> None:
 
 
 def find_gaps(extents: Sequence[Extent], start: int, end: int) -> list[Extent]:
-    """Return discards for the parts from `start` to `end` that the ordered `extents` do not cover."""
+    """Return discards for the parts from `start` to `end` that the ordered `extents` do not cover.
+
+    A full copy lists only the blocks with data. If it is written over an old volume, these discards clear the rest.
+    """
     starts = [start, *(each.offset + each.length for each in extents)]
     ends = [*(each.offset for each in extents), end]
     return [Extent(first, last - first, b"") for first, last in zip(starts, ends, strict=True) if first < last]

@@ -2,6 +2,10 @@
 
 For each replication, a site has one state object, `state-NAME/CLUSTER`, and a directory with the changed blocks that it
 is sending, `data-NAME-CLUSTER/`. The *peer* is the other site.
+
+A *state* lists a site's recovery points, and may *offer* one whose changed blocks it has uploaded. The names of those
+objects start with the offer's ID. A *deposed* instance is one of this service that has lost its leadership. The store
+cannot fence it, so its writes may still arrive. The *sealer* encrypts and authenticates objects.
 """
 
 from __future__ import annotations
@@ -48,12 +52,14 @@ class SharedStore:
         # The previous instance may have abandoned a write just now. See `wait_for_late_writes`.
         self._abandoned_at = context.clock.monotonic()
         self._accepted: Sealer | None = None
+        """The sealer whose key the MDS has last accepted. It is kept so that not every write has to ask the MDS."""
         self._slots = TransferSlots(2 * context.config.parallel_chunks)
         self._rate_limit = TokenBucket(context.config.bytes_per_second, context.clock.monotonic())
         self.timeout = context.config.store.timeout if context.config.store else _STATE_TIMEOUT_SECONDS
 
     def hold_slot(self, state: TransferState) -> AbstractAsyncContextManager[None]:
         """Wait until the limits on memory and rate allow the transfer of one object."""
+        # Taking 0 bytes returns the delay that earlier transfers have incurred. This one pays with `charge`.
         return self._slots.hold(state, lambda: self._rate_limit.take(0, self._context.clock.monotonic()))
 
     def charge(self, size: int) -> None:
@@ -146,6 +152,8 @@ class Bucket:
         others = [each for each in sorted(listed) if each != self._own and _CLUSTER_ID.fullmatch(each)]
         for other in others:
             state = await self._read_state(other)
+            # Prefer a site that names this one as its peer. A new site is not named by anybody yet, so it accepts the
+            # only other site that there is.
             if state.peer == self._own or len(others) == 1:
                 self.peer = other
                 return state
@@ -214,6 +222,7 @@ class Bucket:
 
     async def clear(self) -> None:
         """Delete all objects of this site."""
+        # A write that arrived after the deletion would bring back the state of a replication that is gone.
         await self.store.wait_for_late_writes()
         await self.store.delete([f"{self._states}/{self._own}"])
         self.forget_listing()

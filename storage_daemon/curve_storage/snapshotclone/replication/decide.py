@@ -13,6 +13,14 @@ A *point* is a recovery point: a snapshot of all volumes of the replication at o
 uploads the changes between two of them as an *offer*. The standby applies the offer, and acknowledges it by listing the
 point in its state. The sites communicate only through these states in the backup store. The *peer* is the other site.
 To *preserve* a point is to keep its content in snapshots that only a user deletes.
+
+The *author* of a point is the site that took it, and its *number* is higher than those of all complete points that the
+author knew of. An offer's *base* is the point that its changes apply to, and is None for a full copy. The volumes of a
+standby are *held*: they are attached to the replication, so that no node can write to them.
+
+A planned move goes as follows. The primary is demoted, takes a *final point* and sends it although it is now a standby
+too. The other site receives it and is promoted. A *forced* promotion does not wait for a final point. A *forced*
+demotion does not wait for the applications to stop, and gives up the writes that the other site lacks.
 """
 
 from __future__ import annotations
@@ -74,7 +82,10 @@ class TakePoint:
 
 @dataclass(frozen=True)
 class Send:
-    """The action that uploads the changes from recovery point `base` to `point`, and offers them to the other site."""
+    """The action that uploads the changes from recovery point `base` to `point`, and offers them to the other site.
+
+    `damage` is the standby's request to upload one object of that offer again.
+    """
 
     point: PointId
     base: PointId | None
@@ -123,7 +134,10 @@ class EndForce:
 
 @dataclass(frozen=True)
 class Promote:
-    """The action that reverts the volumes to the recovery point `point`, and makes this site the primary."""
+    """The action that reverts the volumes to the recovery point `point`, and makes this site the primary.
+
+    `term` counts promotions, so that two primaries can tell which of them was promoted last.
+    """
 
     point: PointId
     term: int
@@ -156,6 +170,7 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if unneeded := _find_unneeded(site, peer):
         return DeletePoints(unneeded)
     send = find_outgoing(own, peer)
+    # The comparison is also false if `send` has a damage report, so a repair counts as not sent.
     is_sent = bool(send and own.offer and send == Send(own.offer.point, own.offer.base))
     # An offer is announced only while it is exactly what the other site needs. Otherwise it is withdrawn.
     state = own if is_sent else replace(own, offer=None)
@@ -165,6 +180,7 @@ def decide(site: Site, peer: State | None) -> Action | None:
         return Receive(offer)
     if send:
         return None if is_sent else send
+    # Nothing is left to send, so at most one point is ever on its way, and an outage builds no backlog.
     if own.role == "primary" and peer and peer.role == "standby" and site.is_due and _keeps_points(site):
         return TakePoint(_next_number(site, peer))
     return None
@@ -195,6 +211,7 @@ def find_outgoing(own: State, peer: State | None) -> Send | None:
     offer = own.offer
     if offer and offer.base == base and offer.point in own.points and _is_newer(offer.point, peer):
         return Send(offer.point, base, _find_open_damage(peer, offer))
+    # The role of this site does not matter, because a demoted one must still send its final point.
     if own.head and own.head.author == own.id and _is_newer(own.head, peer):
         return Send(own.head, base)
     return None
@@ -210,6 +227,9 @@ def find_unique(site: Site, peer: State | None) -> PointId | None:
     """Return a recovery point of this standby that may have writes that exist nowhere else, or None.
 
     Only its incomplete point and, after that, its newest complete one are considered.
+
+    A point is safe if this site has preserved it, or if the other site has it or names it as one that it has had (rule
+    3).
     """
     safe = {None, *site.state.preserved, *((*peer.points, *peer.deleted_points) if peer else ())}
     return next((each for each in (site.state.incomplete, site.state.head) if each not in safe), None)
@@ -236,6 +256,7 @@ def _change_standby(site: Site, peer: State | None) -> Action | None:
         # A forced demotion ends once all writes that only this site has are preserved (rule 3).
         return Preserve(unique) if (unique := find_unique(site, peer)) else EndForce()
     if site.is_forced:
+        # A forced promotion tries once to receive the point that is already in the store, to lose fewer writes.
         offer = _find_acceptable(site, peer) if site.may_finish else None
         # A full copy can take hours, which is worth waiting for only if there is nothing else.
         if offer and not (head and any(each.is_full for each in offer.volumes)):
@@ -246,7 +267,11 @@ def _change_standby(site: Site, peer: State | None) -> Action | None:
 
 
 def _is_final(point: PointId, peer: State) -> bool:
-    """Return whether a point has all that applications have written at the other site."""
+    """Return whether a point has all that applications have written at the other site.
+
+    That is so if the other site has been demoted, and this is the last point that it took. Its `last_number` reveals a
+    later point even if all snapshots of that have been lost.
+    """
     is_newest = point == (peer.incomplete or peer.head) and point.number >= peer.last_number
     return peer.role == "standby" and point.author == peer.id and is_newest
 
@@ -261,7 +286,13 @@ def _promote(site: Site, peer: State | None, head: PointId) -> Action:
 
 
 def _needs_higher_number(site: Site, peer: State | None) -> bool:
-    """Return whether two primaries were demoted at once, and the point that was given up outranks this site's."""
+    """Return whether this standby must take its final point again, so that the other site accepts it.
+
+    This happens if both sites were primary and were demoted at once, the other one by force. The other site has then
+    preserved and given up its head, and should receive this site's. But a site accepts only a point with a higher
+    number than its own. If the number of this site's head is not higher, another demotion takes a point with the same
+    content and a new number.
+    """
     head = site.state.head
     if not (head and peer and peer.role == "standby" and peer.head in peer.preserved):
         return False
@@ -282,10 +313,12 @@ def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
     own = site.state
     common = find_common(site.state, peer)
     points = sorted(own.points)
+    # This is the exception to rule 1.
     if own.role == "primary" and not _keeps_points(site):
         return tuple(points)
     if own.role == "standby" and not find_incoming(own, peer):
-        # A drill may be about to clone the point that was the newest a moment ago.
+        # Keep the two newest points until the next one arrives. A failover test (a drill) may be about to clone the
+        # point that was the newest a moment ago.
         points = points[:-2]
     return tuple(each for each in points if common and each < common and each not in site.busy_points)
 

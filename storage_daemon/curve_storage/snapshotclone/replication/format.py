@@ -3,6 +3,9 @@
 Each site writes one `State`, which lists its recovery points (snapshots of all volumes at one instant). To send a
 point, it uploads the changed blocks as `Changes` objects, and then announces them with an `Offer` in its state.
 `decide` describes the protocol.
+
+To *seal* an object is to add a checksum or, with a keyring, to encrypt and authenticate it. Whoever can write to the
+store can forge a plain object, so every field that is read from there has limits.
 """
 
 from __future__ import annotations
@@ -50,6 +53,8 @@ class OfferedVolume(msgspec.Struct, frozen=True, kw_only=True):
         uid: Identifies the volume at both sites. Unlike `key`, it never passes to another volume.
         is_full: Its changes apply to an empty volume instead of the offer's base.
         has_changes: It has objects.
+        key: The name by which the user identifies the volume at both sites, such as the name of its PVC.
+        description: Text of the user, which is passed to the other site unchanged.
     """
 
     uid: Id
@@ -107,8 +112,10 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         last_number: The highest number that it has given to a point, even if it has lost that point.
         points: The complete points of which the site has snapshots.
         incomplete: A newer point of a standby, of which snapshots are missing.
-        preserved: The last points whose contents it has kept in diverged snapshots.
-        deleted_points: The points that it no longer has, and of which one may be the other site's newest.
+        preserved: The last points whose contents it has kept in snapshots that only a user deletes, so that the
+            other site may overwrite its volumes.
+        deleted_points: The points that it has had and no longer has. A standby lets its newest point be overwritten
+            only if the sender lists it here or in `points`, which shows that the sender's data continues from it.
         peer: The cluster ID of the other site, once it is known.
         problem: Why the site is failing, for the other site's status.
     """
@@ -135,8 +142,10 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     def check(self, now_ms: int) -> None:
         """Raise Corruption if the site's promotion counter (`term`) or a recovery point's number is implausibly high.
 
-        The numbers that follow it might not be encodable. The limit rises with time, because a fixed one would refuse
-        the successors of a forged number just below it.
+        This site continues counting from the other site's numbers, and MessagePack cannot encode more than 64 bits. A
+        forged number could therefore keep this site from writing its state. With a fixed limit, a forged number just
+        below it would make the other site refuse the numbers that follow. The limit therefore rises by one each
+        millisecond, which is faster than a site counts.
         """
         points = (*self.points, self.incomplete, self.offer.point if self.offer else None)
         if max([self.term, *(each.number for each in points if each)]) > (1 << 62) + now_ms:
@@ -183,7 +192,8 @@ def unseal(stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
     Raises Corruption, NewerVersion or WrongKey.
     """
     message, key = Sealer(sealer.keyring, allow_plain=True).unseal(stored, f"replication/{path}".encode())
-    # Allowing plain backups lets a person restore one. It must not let anybody write to standby volumes.
+    # The service's option to accept plain objects exists so that a person can restore an unencrypted backup. It is
+    # ignored here, because it would let anybody with access to the store write to standby volumes.
     if sealer.keyring and not key:
         raise Corruption("the object is not encrypted, so it may be forged", todo="Give both sites the same keyring")
     return decode(decompress(message, MAX_OBJECT_BYTES), kind)

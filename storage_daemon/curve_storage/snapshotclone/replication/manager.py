@@ -1,4 +1,12 @@
-"""Serve the requests about replications, keep a runner for each, and free their space when applications need it."""
+"""Serve the requests about replications, keep a runner for each, and free their space when applications need it.
+
+Each replication has a *record* in etcd, with its settings and a *member* for each of its volumes, and a `Runner` that
+does its work in a background task. A *point* is a snapshot of all its volumes at one instant. The runner changes the
+record too, so a request stops the runner before it changes the record, and starts it again afterwards.
+
+Metadata backups do not include the records. After a restore of the metadata, they are therefore rebuilt from the copies
+in the labels of the volumes (see `records`).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +46,7 @@ log = logs.get("snapshotclone")
 
 
 class _Recovery(msgspec.Struct, frozen=True):
-    """The time of the last restore of the metadata after which the records were recovered."""
+    """The time of the last restore of the metadata for which the records have been rebuilt from the labels."""
 
     restored_ms: int = 0
 
@@ -165,6 +173,7 @@ class ReplicationManager:
             async with self._interrupt(runner), self._joining:
                 self._check_free(local.name, listed)
                 await local.save(records.with_request(local.record, request, listed))
+                # The reply must wait until the runner has read the volumes of the new record. See `_find_observed`.
                 runner.is_observed = False
                 runner.error = None
 
@@ -188,8 +197,11 @@ class ReplicationManager:
             if volume.encrypted:
                 check_keyring(self._context, volume.path)
             holder = holder_messages.decode(volume.holder)
+            # The volume is a standby copy of another replication, so this call raises.
             if isinstance(holder, ReplicationHolder) and holder.name != request.name:
                 standby.check_not_held(holder, "replicate", volume.path)
+            # The UID names the volume at both sites. It changes if the key, the name given by the user, passes to
+            # another volume, so that the standby then starts a new copy.
             uid = format.derive_id(self._cluster_id, volume.id, volume.created_ms, each.key)
             members[volume.id] = Member(uid=uid, key=each.key, volume_id=volume.id, description=each.description)
         return list(members.values())
@@ -228,7 +240,10 @@ class ReplicationManager:
 
     @asynccontextmanager
     async def _interrupt(self, runner: Runner) -> AsyncIterator[None]:
-        """Stop a runner for a while, so that no action outlives the record on which it was decided. Hold its lock."""
+        """Stop a runner for a while, so that no action outlives the record on which it was decided.
+
+        The caller must hold the replication's lock.
+        """
         try:
             await self._stop(runner.local.name)
             yield
@@ -238,7 +253,7 @@ class ReplicationManager:
     async def _load(self) -> None:
         """Load the records at the beginning, and again after each restore of the metadata."""
         context = self._context
-        # The MDS answers this only after any restore has finished.
+        # The MDS answers this only after any restore has finished, so the time that is read next is final.
         await context.get_volume(mds_pb2.VolumeRef(path="/"))
         if await get_restore_time(context) == self._restored_ms:
             return
@@ -259,6 +274,7 @@ class ReplicationManager:
                 for name in sorted({*stored, *(key.removeprefix(records.PREFIX) for key in states)}):
                     await context.table.write_state(records.PREFIX + name, stored.get(name))
                 await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
+            # A request that was already under way may have started a runner since the loop above.
             await self._stop(*self._tasks)
             self._restored_ms = restored_ms
             self._runners = {}
@@ -289,6 +305,7 @@ class ReplicationManager:
         for volume_id, runner in members:
             if (disk := disks.get(volume_id)) is None:
                 continue
+            # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
             is_late = runner.idle_intervals > _LATE_INTERVALS
             is_short = disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL)
             # Deleting snapshots that hold no space would cost a full copy for nothing.

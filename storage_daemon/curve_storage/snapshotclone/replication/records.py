@@ -3,6 +3,12 @@
 The record is in etcd, but not in the backups of the metadata. Each volume therefore has a copy of the essential part in
 a label, which a restore of the metadata recovers from the chunkservers. The labels are written before anything relies
 on a change. The backup store is never trusted with what a site is, or which volumes it may write to.
+
+A *point* is a snapshot of all volumes at one instant (see `decide`). A *member* is a volume's entry in the record. Its
+*key* is the name that the user gives it, and its *UID* identifies it at both sites.
+
+A *forced* change of role does not wait for the other site or for the applications, and may lose writes. A request asks
+for it by quoting the current *force token*, which then changes, so that repeating the request forces nothing.
 """
 
 from __future__ import annotations
@@ -40,11 +46,15 @@ _MAX_STANDBY_BYTES = 4 * KiB
 class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A replication's settings and role at this site, which are stored in etcd and also in a label of each volume.
 
-    `State`, `Site` and `StandbySpec` describe most fields.
-
     Attributes:
-        version: Raised by every change.
+        id: Chosen at random when the replication is created at this site.
+        desired_role: The role that the user has requested. `role` follows when the promotion or demotion is done.
+        version: Raised by every change, so that `recover` can tell which label has the newest copy.
+        term: Raised by each promotion, so that two primaries can tell which one was promoted last.
         turn: Raised when the role changes and when force is granted, which makes the force token invalid.
+        is_forced: A forced promotion or demotion is pending.
+        preserved: The last two points whose contents were kept in snapshots that only a user deletes.
+        pool: Like `directory`, `owner` and `labels`, a setting of the volumes that a standby creates.
     """
 
     name: str
@@ -73,7 +83,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A local volume of a replication.
 
     Attributes:
-        is_listed: A request has named it since the last promotion, so it leaves when a request omits it.
+        is_listed: A request has named it since the last promotion, so it leaves when a request omits it. Other members
+            stay, because after a promotion the caller may list the volumes one by one, as their PVCs become bound.
         has_left: It is no longer replicated, and is remembered until its points are deleted.
         is_retained: It has left at a standby, and is reported until it is deleted.
     """
@@ -100,7 +111,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The settings, volumes and progress of one replication, as this site stores them in etcd.
 
     Attributes:
-        sent_points: The last points that it has offered to the other site, or from which it was promoted.
+        last_number: The highest number that this site has given to a point.
+        sent_points: The last points that this site has offered to the other one, or from which it was promoted.
         new_path: The path of a standby volume that is being created and is not a member yet.
     """
 
@@ -119,7 +131,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shared_points(self) -> set[PointId]:
-        """The recovery points that the other site may have, and that are part of the history of this site's volumes."""
+        """The recovery points that the other site may have, and that are part of the history of this site's volumes.
+
+        The site's state names them even after their deletion. That tells the other site that it may let such a point be
+        overwritten, so a point whose writes the volumes lack must never be among them.
+        """
         return {*self.sent_points, *([self.last_point.id] if self.last_point else [])}
 
     def returned_to(self, point: LastPoint) -> Record:
@@ -133,7 +149,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, sent_points=(*self.sent_points, point)[-_REMEMBERED_POINTS:])
 
     def with_preserved_point(self, point: PointId) -> Record:
-        # Only the head and the incomplete point are ever looked up, and every volume's label has a copy of the list.
+        # Two entries suffice, because `decide` looks up only the newest complete point and a newer incomplete one. The
+        # list is kept short because every volume's label has a copy of it.
         return self.with_settings(preserved=(*self.settings.preserved[-1:], point))
 
     def with_settings(self, **changes: object) -> Record:
@@ -167,6 +184,7 @@ def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> 
     for volume in volumes:
         with suppress(msgspec.DecodeError):
             settings, member = msgspec.json.decode(volume.labels[VOLUME_LABEL], type=tuple[Settings, Member])
+            # Ignore a label that was copied from another volume.
             if member.volume_id == volume.id:
                 labels[settings.name].append((settings, member))
     # A replication without volumes has no labels, so its stored record is all that there is.
@@ -182,7 +200,8 @@ def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> 
             if settings.id == newest.id
         ]
         former_members = tuple(each for each in old.members if each.has_left)
-        # The volumes may be older than the record, so only the points that they still have count.
+        # The volumes may be older than the record, and so may lack the writes of the points that it names. Forget those
+        # (see `Record.shared_points`). The runner finds the points that still exist.
         old = replace(old, last_point=None, sent_points=())
         records[name] = replace(old, settings=newest, members=former_members, new_path="").with_members(*members)
     return records
@@ -239,6 +258,7 @@ def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Memb
     grants_force = request.force == settings.force_token
     record = record.with_settings(
         desired_role=role,
+        # Force that is still pending lapses if the request asks for another role.
         is_forced=grants_force or (settings.is_forced and role == settings.desired_role),
         turn=settings.turn + 1 if grants_force else settings.turn,
         interval_seconds=request.interval_seconds or settings.interval_seconds,

@@ -2,7 +2,11 @@
 
 Only the monotonic clock decides when something happens. Wall times are merely reported.
 
-`decide` defines the terms point, offer and head. The *peer* is the other site.
+A *point* is a snapshot of all volumes at one instant, and a site's *head* is its newest complete one. The sites talk
+only through the *store*, their common backup target, in which each *publishes* its state. The sender uploads the
+changes of a point and announces them in its state as an *offer*. The receiver *acknowledges* the point by listing it in
+its own. The *peer* is the other site. A *forced* promotion is a failover, which must work without the peer and the
+store.
 """
 
 from __future__ import annotations
@@ -29,21 +33,33 @@ from curve_storage.snapshotclone.store.repository import UNREADABLE
 from curve_storage.telemetry import logs
 
 STANDBY_POLL_SECONDS = 3.0
-"""Adds to the age of each point. S3 bills for requests, so a site polls faster only while it expects an answer."""
+"""How often a standby reads the peer's state. This adds to the age of each point.
+
+S3 bills for requests, so a site polls faster only while it expects an answer.
+"""
 _PRIMARY_POLL_SECONDS = 15.0
 _EAGER_POLL_SECONDS = 1.0
 _EAGER_SECONDS = 30.0
+"""For this long after an action, a site that expects an answer polls every `_EAGER_POLL_SECONDS`."""
 _OBSERVE_SECONDS = 30.0
+"""How often the volumes are read from the MDS if no action has changed them and the role is not changing."""
 _REPUBLISH_SECONDS = 90.0
 """An unchanged state is written again, in case it was damaged or a deposed instance has replaced it."""
 _REPEAT_SECONDS = 20.0
 """The same, while an offer is waiting for its acknowledgement."""
 _OUTDATED_SECONDS = 120.0
-"""The other site has replaced an outdated state after this long, so one that stays is true."""
+"""For how long a state of the peer that has gone backwards is refused.
+
+If the store has merely returned an old object, the peer replaces it within `_REPUBLISH_SECONDS`. A state that stays for
+longer is therefore true.
+"""
 _FAILING_SECONDS = 10.0
-"""Errors that end sooner, such as a snapshot that took too long, do not change the phase."""
+"""Errors that end sooner, such as a snapshot that took too long, are not reported as a `problem`."""
 _FINISH_SECONDS = 10.0
-"""A forced promotion gives up the last offer after this long. If it has no point, each object renews the limit."""
+"""For how long a forced promotion tries to receive the last offer before it uses the previous point.
+
+If the site has no point to fall back on, the time starts again with each object that it receives.
+"""
 SPACE_PAUSE_SECONDS = 600.0
 """How long a primary takes no points after it was last short of space."""
 
@@ -75,8 +91,10 @@ class Runner:
         self._published: State | None = None
         # Why the peer's state could not be read. It is raised late, so that actions that need no store still run.
         self._read_error: CurveError | None = None
+        # Whether a forced promotion may still try to receive the last offer. It gets one attempt for each `run`.
         self._may_finish = True
         self._shortage = ""
+        # How long the last point took from being taken to being acknowledged.
         self._delivery_seconds = 0.0
         # The monotonic times of the latest events. -inf means that the event counts as long ago.
         now = self._clock.monotonic()
@@ -249,7 +267,10 @@ class Runner:
         self._check_store()
 
     async def _read_peer(self) -> State | None:
-        """Return the other site's state. One that has gone backwards is refused at first, as it costs a full copy."""
+        """Return the other site's state, or raise Corruption for a while if its newest point has become older.
+
+        An outdated state may have no point in common with this site, so acting on it could start a needless full copy.
+        """
         state = await self.bucket.read_peer()
         if decide.has_gone_backwards(self.peer, state):
             self._outdated_at = min(self._outdated_at, self._clock.monotonic())
@@ -280,6 +301,7 @@ class Runner:
         """Read the volumes again if that is due, and update the last point."""
         local = self.local
         settings = self.local.record.settings
+        # A demotion waits until no node uses the volumes, which should be noticed at once.
         max_age_seconds = _OBSERVE_SECONDS if settings.role == settings.desired_role else 0.5
         if self._since(self._observed_at) >= max_age_seconds:
             await local.observe()
@@ -374,14 +396,17 @@ class Runner:
             if self.peer != known:
                 return
         await local.return_to(local.points[point])
-        # The MDS may have completed an interrupted snapshot meanwhile. The other site would take that point for
-        # received, so it is the one to continue from. No further one can complete now.
+        # An interrupted request for the snapshots of a newer point may have completed meanwhile. The other site would
+        # take that point as received, so return and let `decide` choose it. No further request can complete, because
+        # the MDS requires the volumes to be marked as containing its point, and they now contain this one.
         await local.observe()
         if max(local.points, default=None) != point:
             return
+        # Volumes that are not part of this point leave the replication.
         await local.retire_others(local.points[point].snapshots)
         record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms))
-        # The other site may fall back to this point, if it loses a later one.
+        # The other site may fall back to this point if it loses a later one. It then accepts new changes only if this
+        # site's state still names the point, even after deleting it.
         record = record.with_sent_point(point)
         await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
         self._taken_at = -math.inf
@@ -396,29 +421,35 @@ class Runner:
             await local.take_from_nodes(point)
             await local.take_point(point, self._now_ms(), members, is_held=True)
         else:
-            # There is no final point, and the other site must not take an older one for it.
+            # Without volumes there can be no final point. Delete the older ones, so that the other site does not
+            # mistake one of them for it and promote itself from outdated data.
             await local.delete_points(local.all_points)
         await local.save(local.record.with_role("standby"))
         log.info("demoted a replication", replication=local.name)
 
     async def _publish(self, state: State) -> None:
         """Delete the uploads that are no longer on offer, and write this site's state to the store."""
-        # If both states are damaged or outdated, neither site may wait for the other.
+        # Publish even if the peer's state is damaged or outdated. If both states are, each site would otherwise wait
+        # for the other. The uploads are then left alone, because it is unknown which of them the peer needs.
         if not isinstance(self._read_error, UNREADABLE):
             self._check_store()
-            # This comes first, because it makes room in a full store.
+            # Deleting comes first, because it makes room in a full store. `state` may lack the offer merely because it
+            # needs a repair, so ask with the offer what is to be sent. The objects of that are kept, even those of an
+            # upload that was interrupted.
             send = decide.find_outgoing(replace(state, offer=self._offer), self.peer)
             if send is None or (self._offer and (send.point, send.base) != (self._offer.point, self._offer.base)):
                 self._offer = None
             if self._offer is None:
                 await self.bucket.keep_only(format.derive_id(send.point, send.base) if send else None)
         await self.local.context.table.confirm_leadership()
+        # If the write fails, it is unknown which state the store has.
         self._published = None
         try:
             await self.bucket.publish(state)
         except NoSpace:
-            # The other site's offer may be what fills the store, and it stays until this state acknowledges it. So
-            # receive it without publishing first, and then make room.
+            # The other site's offer may be what fills the store, and that site deletes it only after this state has
+            # acknowledged it. To break the deadlock, delete the offer's objects here if it has been received. If it has
+            # not, pretend that the state was published, so that `decide` goes on to receive it.
             if self.peer and self.peer.offer and self.peer.offer.point in state.points:
                 await self.bucket.delete_received(self.peer.offer.id)
             elif decide.find_incoming(state, self.peer):
