@@ -142,7 +142,11 @@ class BlockBackend:
         return found
 
     async def delete(self, volume: mds.Volume, *, purge: bool) -> None:
-        """Delete a volume unless it is already gone. Raises InvalidArgument if this driver did not create it."""
+        """Delete a volume unless it is already gone. Raises InvalidArgument if this driver did not create it.
+
+        With `purge`, the volume bypasses the trash. Its snapshots stay usable in either case, because a VolumeSnapshot
+        outlives its PVC.
+        """
         if volume.labels.get(CREATOR_LABEL) != self.driver:
             raise InvalidArgument(
                 f"cannot delete volume {volume.path}: it was not created by this driver",

@@ -10,6 +10,9 @@ where neither mkfs.ext4 nor mkfs.xfs writes. It survives the loss of the node, a
 The marker alone proves nothing, because something else may have written to the volume since. The content counts as an
 interrupted mkfs only if it has no signature, starts with zeros (mkfs writes the superblock last), and has zeros
 wherever mkfs does not write on a device of the sizes that the marker records.
+
+The marker lists the size of the device at each attempt, because the volume may grow between attempts and the places
+that mkfs writes depend on the size. This module provides the individual tests, and `filesystem.probe` combines them.
 """
 
 from __future__ import annotations
@@ -150,9 +153,11 @@ def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
     sector = bytearray(start[: int.from_bytes(start[_XFS_SECTOR], "big")])
     if len(sector) < _XFS_CRC.stop or sector[_XFS_IN_PROGRESS] != 1:
         return False
+    # The low four bits are the version, and the others are feature flags.
     if int.from_bytes(sector[_XFS_VERSION], "big") & 0xF < 5:
         return marked
     stored = int.from_bytes(sector[_XFS_CRC], "little")
+    # The checksum covers the whole sector, with its own field set to zero.
     sector[_XFS_CRC] = bytes(4)
     return bool(crc32c(bytes(sector)) == stored)
 

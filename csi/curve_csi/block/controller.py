@@ -2,6 +2,12 @@
 
 ControllerPublishVolume attaches a volume at the MDS, and passes the result to the node service in the publish context.
 That includes the volume's fencing epoch, a number by which the storage rejects the writes of earlier attachments.
+
+A *local* pool keeps the only copy of each volume on one node. A StorageClass names it without a node, and the MDS has a
+separate pool for each node, whose name includes that node. Any other pool is *replicated*.
+
+A *shared* volume is a raw block volume that is attached to several nodes. Its *write ownership* says how a node becomes
+the one writer: automatically by writing, or by an explicit request of its pod.
 """
 
 from __future__ import annotations
@@ -144,7 +150,9 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         placement.refuse_sharing(request.volume_capabilities)
         name = wanted.pool
         node = placement.selected_node(request.accessibility_requirements, self._backend.driver)
-        # A creation that has begun must continue on its node, even if that node's pool no longer looks usable.
+        # A creation that has begun must continue on its node, even if that node's pool no longer looks usable. It has
+        # begun if this process has started a copy, if another controller has (which leaves a `staged` volume under a
+        # temporary path), or if the volume exists.
         has_begun = self._sources.is_copying(wanted.path)
         may_be_copying = request.HasField("volume_content_source") and not has_begun
         staged = await self._sources.find_local_copy(wanted.path) if may_be_copying else None
@@ -157,7 +165,9 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         wanted.pool = local_pool_name(name, node)
         try:
             return await self._create(request, wanted)
-        # The snapshotclone service reports a full pool in the same way as an overload, which is retried on this node.
+        # The snapshotclone service reports a full pool with the same error as an overload, which would be retried on
+        # this node forever. The pool's free space tells them apart. Another node may be selected only if no earlier
+        # call has left anything on this one.
         except ResourceExhausted as error:
             if not has_begun and pools[wanted.pool].left < wanted.size:
                 raise PoolFull(error.what, where=error.where, todo=error.todo) from error
@@ -171,6 +181,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
             except NotFound:
                 return csi.DeleteVolumeResponse()
             purge = volume.labels.get(parameters.PURGE_LABEL) == "purge"
+            # Store the description of the PersistentVolume with the volume, for a later recovery from the trash.
             if self._persistent_volumes and not purge:
                 await trash.record_persistent_volume(self._backend, volume, request.volume_id, self._persistent_volumes)
             await self._backend.delete(volume, purge=purge)
@@ -317,8 +328,9 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
         largest = max((each.largest_volume for each in usable), default=0)
-        # No node is better than another for a replicated pool, and only the MDS knows whether a request fits: a PVC
-        # that is restored in place of a deleted one takes over its space.
+        # The scheduler uses the answer for a topology to exclude nodes. Only a replicated pool is listed under the name
+        # that the class gives, and for it no node must be excluded: none is better than another, and only the MDS knows
+        # whether a request fits. For example, a PVC that is restored in place of a deleted one takes over its space.
         if request.accessible_topology.segments and pool in pools:
             largest = _UNLIMITED_BYTES
         return csi.GetCapacityResponse(

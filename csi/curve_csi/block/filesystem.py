@@ -1,4 +1,11 @@
-"""Probe, create, check and resize the file system on an attached device. Only a blank device is formatted."""
+"""Probe, create, check and resize the file system on an attached device. Only a blank device is formatted.
+
+The plugin can be killed at any time, so both steps that would leave a damaged file system first put a marker on the
+device, and remove it afterwards. The marker of mkfs is a block of its own (see `blank_check`), and allows the next call
+to format the device again. The marker of an offline resize is RESIZE_MARKER, and makes the next call run a full repair.
+
+A *signature* is the magic number by which blkid recognizes a file system, a partition table or similar content.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +63,8 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
         return ""
     properties = await _signature(device)
     if not properties:
-        # This raises if blkid found nothing only because of a read error.
+        # blkid also finds nothing after a read error. Raise if the device is unreadable, and otherwise ask again, in
+        # case the error was temporary.
         await blank_check.read_edges(device)
         properties = await _signature(device)
     if properties.get("USAGE") == "filesystem" and "TYPE" in properties:
@@ -75,8 +83,10 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
 async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: bool) -> bool:
     """Return whether all content of a device without a signature came from an interrupted mkfs. Raises Unavailable."""
     sizes = await blank_check.read_marker(device)
+    # mkfs writes the superblock last. If that area has any content, a file system may have been completed and used.
     if not sizes or any((await blank_check.read(device, 0, blank_check.MARK_SIZE))[:SUPERBLOCK]):
         return False
+    # The marker has the device's size at each attempt. Everything that none of those attempts wrote must be zeros.
     parts = [part for size in sizes for part in await mkfs.written_ranges(kind, words, size)]
     return await blank_check.is_blank(device, everywhere=written, exclude=parts)
 
@@ -140,6 +150,7 @@ async def prepare(
     await blank_check.remove_marker(device)
     if found == "ext4":
         report_step("checking the file system")
+        # If fast commits remain, e2fsck is skipped because it would damage the file system (see `has_fast_commits`).
         if await _replay_fast_commits(device):
             await _check(device)
     return found
@@ -249,6 +260,7 @@ async def grow_unmounted(device: str) -> None:
     await run(["e2fsck", "-f", "-p"], device, deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1))
     await _set_last_mounted(device, RESIZE_MARKER)
     try:
+        # There is no deadline, because killing an offline resize damages the file system.
         await run(["resize2fs"], device, deadline=None)
     except Internal:
         await _check(device)

@@ -1,4 +1,7 @@
-"""Build the mkfs command line, and determine which parts of a device it writes."""
+"""Build the mkfs command line, and determine which parts of a device it writes.
+
+The latter serves to recognize an interrupted mkfs: a device may be formatted again if it has data only in those parts.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +34,7 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
     """
     if kind == "xfs":
         # mkfs.xfs refuses an option that is given twice.
+        # `nrext64` is the feature that Linux 5.14 lacks, and -K turns the discard off.
         features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
         return ["mkfs.xfs", "-q", "-K", *features, *words]
     extended = ["lazy_itable_init=1", "lazy_journal_init=1"]
@@ -50,7 +54,8 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
         else:
             takes_value = f"{option[1]}:" in _EXT4_OPTIONS
             others += [option, value] if takes_value else [option]
-    # A discard would erase the marker by which an interrupted mkfs is recognized.
+    # `nodiscard` comes after the user's options, because a discard would erase the marker by which an interrupted mkfs
+    # is recognized. `-m 0` reserves no blocks for root, and `orphan_file` is the feature that Linux 5.14 lacks.
     return [
         "mkfs.ext4",
         "-q",
@@ -101,7 +106,7 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
 def _check_headroom(size: int) -> None:
     """Raise Unavailable if a trial run of mkfs for a device of `size` bytes could make the kubelet evict pods."""
     directory = Path(tempfile.gettempdir())
-    # The most that mkfs writes by default is the log of XFS.
+    # The most that mkfs writes by default is the log of XFS, which takes 1/2048 of the device within these bounds.
     needed = min(max(size // 2048, 64 * MiB), 2 * GiB)
     if headroom.is_node_disk(directory) and headroom.room_for_database(directory, 0) < needed:
         raise Unavailable(

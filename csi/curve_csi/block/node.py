@@ -5,6 +5,11 @@ It keeps no state. Everything is read from mountinfo and the volume host, so the
 The volume host is the daemon on each node that serves volumes as block devices. An attachment is its record of one such
 device. An attachment is dead if its file system is broken, its process has failed, or it was fenced: the volume has got
 a newer epoch, so the storage rejects the writes of this device.
+
+The kubelet *stages* a volume once on a node, which mounts its file system at the staging path, and then *publishes* it
+for each pod, which binds that mount to the pod's target path. A raw block volume (`block`) has no staged mount, and its
+device node is bound instead. The *publish context* is what the controller returned when it attached the volume at the
+MDS, including the epoch. `trim_gate` keeps the background fstrim away from a staging path while it changes.
 """
 
 from __future__ import annotations
@@ -61,6 +66,7 @@ def _find_defect(attachment: host.Attachment, epoch: str) -> str:
     An attachment with an older fencing epoch than the `epoch` of the publish context counts as fenced, because an idle
     device learns that only after some seconds.
     """
+    # An attachment with epoch 0 was made without naming an epoch, so there is nothing to compare.
     if attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0):
         return "was fenced"
     return "is broken" if attachment.health in (host.HEALTH_BROKEN, host.HEALTH_FAILED) else ""
@@ -142,6 +148,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 # that an earlier call has mounted keeps its device.
                 if mounts.mount_at(staging) is None:
                     await self._detach_after_failure(number, error, request.volume_id)
+                # Unavailable is not a final error, so the kubelet retries or unstages the volume that stays mounted.
                 elif isinstance(error, Exception):
                     raise Unavailable(
                         f"{error} (and the volume is still mounted)",
@@ -204,6 +211,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             attributes.get("mkfsOptions", ""),
             read_only=read_only,
             written=request.publish_context.get(WRITTEN) != "false",
+            # Insist on the type only if it was requested, and not for a copy, which has the file system of its source.
             strict=bool(capability.mount.fs_type) and parameters.COPIED not in attributes,
             report_step=report_step,
         )
@@ -285,7 +293,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         number = volume_id.parse(request.volume_id).number
         with self._locks.hold(request.volume_id, "NodePublishVolume") as report_step:
             attachment = await self._host.find(number)
-            # Restage here if necessary. The kubelet stages only once while any pod on the node needs the volume.
+            # The kubelet stages only once while any pod on the node needs the volume. Stage it again here if its
+            # attachment, device or staged mount has gone since, or if the attachment is dead. That needs the epoch.
             epoch = request.publish_context.get(EPOCH, "")
             block = capability.WhichOneof("access_type") == "block"
             if epoch and (

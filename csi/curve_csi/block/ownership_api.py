@@ -8,6 +8,9 @@ Every pod can reach this port, and a database's failover waits for it. Only the 
 requests queue for it. Each pod that has a block device on this node has its own queue, and all other callers share one.
 A connection carries one small request, because pipelined requests and bodies would let any pod keep the event loop from
 answering the probes.
+
+A shared volume is attached to several nodes, but the storage accepts the writes of only one, its *owner*. To *acquire*
+the volume makes this node the owner and fences the previous one.
 """
 
 from __future__ import annotations
@@ -111,9 +114,11 @@ class OwnershipApi:
         claimed = _claimed_pod(token)
         if not claimed:
             raise self._invalid_token()
-        # The token has not been verified yet, so the pod that it names only selects the queue.
+        # The token has not been verified yet, so the pod that it names only selects the queue. The address is part of
+        # the key, so that a forged token from elsewhere cannot fill the queue of the real pod.
         caller = f"pod {claimed} at {request.remote}" if claimed in self._pods_with_devices() else ""
         if caller:
+            # Count the connection toward this caller's share of the listener, instead of that of its address.
             self._listener.assign(request.transport, caller)
         async with self._reviews.turn(caller):
             pod = await self._authenticate(token)
@@ -152,6 +157,8 @@ class OwnershipApi:
             if mounts.is_block(attachment.device) and mounts.device_number(attachment.device) == device:
                 binds = mounts.binds_of_device(attachment.device)
                 own = [each for each in binds if mounts.pod_of(str(each.target)) == pod]
+                # The kubelet binds the device at two paths for each pod. A read-only bind at either of them denies
+                # access.
                 if own and not any(each.read_only for each in own):
                     return attachment
         raise PermissionDenied(

@@ -33,6 +33,7 @@ def usable_pools(pools: Pools, name: str, node: str) -> list[mds.Pool]:
     Raises InvalidArgument if there is no such pool and no node is given. For a node, an error would leave the
     capacity of a deleted pool published.
     """
+    # Only a replicated pool is listed under the name that the class gives. The rest concerns local pools.
     if name in pools:
         return [pools[name]]
     if node:

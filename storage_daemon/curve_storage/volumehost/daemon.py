@@ -3,6 +3,11 @@
 In a container, data processes are killed when their volume host exits. If `hand_over` is configured, a host that has
 stepped down or received SIGTERM therefore keeps running until its successor has replaced each of its data processes by
 a live upgrade. If the successor dies, the old host becomes active again.
+
+During a rolling update, a node has two volume hosts. The *active* one holds the lock and manages the volumes and
+mounts. The other is on *standby*, and only tries to get the lock. A host *steps down* by releasing the lock without
+exiting. `hand_over` is the number of seconds for which a stopping host waits for its successor, and 0 turns handovers
+off.
 """
 
 from __future__ import annotations
@@ -45,6 +50,8 @@ class VolumeHostDaemon:
         self._host: VolumeHost | None = None
         # Whether `_host` has resumed its volumes and serves requests.
         self._started = False
+        # The first flag is set when this process first becomes active, and the second when that period ends. Neither is
+        # ever cleared.
         self._was_active = False
         self._has_stepped_down = False
         self._earlier_children: list[DataProcess] = []
@@ -109,6 +116,7 @@ class VolumeHostDaemon:
             return "waiting for the previous volume host to step down"
         if host.keeper_problem or not self._started:
             return host.keeper_problem or "attachments are being resumed"
+        # Inherited data processes still run in the old pod, and would be killed if Kubernetes deleted it now.
         if self._config.hand_over and (count := len(host.inherited())):
             return (
                 f"{count} data process(es) of the previous volume host are not replaced yet; see the log for the reason"
@@ -134,7 +142,7 @@ class VolumeHostDaemon:
         """Wait until `done` returns true or `task` completes.
 
         If this volume host is asked to stop meanwhile, tell the standby volume host, so that it takes over. With
-        `patient`, `done` is checked less often until then.
+        `patient`, which suits a wait that can last for days, `done` is checked less often until the stop is requested.
         """
         stop_requested = asyncio.create_task(self._stop_requested.wait())
         try:
@@ -158,6 +166,7 @@ class VolumeHostDaemon:
         collector = VolumeCollector(host)
         metrics.registry().register(collector)
         starting = asyncio.create_task(host.start())
+        # The start waits for the keeper without a time limit, so a request to stop must be able to cancel it.
         await self._wait_until(self._should_exit, starting)
         if starting.done():
             starting.result()

@@ -2,6 +2,15 @@
 
 When the kernel closes the FUSE connection, the process flushes the remaining writes. It then creates a marker file,
 which tells the volume host that no successor is needed.
+
+A *successor* is the process that continues the same FUSE connection after this one has exited, and it is started with
+`--takeover`. The two kinds of process treat errors differently. The first process of a mount reports an error and
+exits, which fails the mount operation. A successor serves a mount that applications already use, so it retries opening
+the file system. If the cluster refuses the mount permanently, the mount is *lost*: the process stays, and fails the
+requests with ESTALE so that applications do not hang.
+
+The process starts in two steps. `_open` gets access from the MDS, which does not disturb a predecessor that is still
+serving. `_serve` then fences all predecessors at the metaservers, and resumes from the state that they left on disk.
 """
 
 from __future__ import annotations
@@ -67,6 +76,7 @@ class FilesystemProcess(Worker):
                 if not arguments.takeover:
                     # The caller of the mount operation is waiting for the result, and can retry.
                     raise
+                # These refusals are permanent. For example, the mount has been released at the MDS.
                 if isinstance(error, NotFound | FailedPrecondition):
                     self._lost = error
                 else:
@@ -113,6 +123,7 @@ class FilesystemProcess(Worker):
 
         Either a newer process serves the mount, or the mount was released. The replacement process finds out which.
         """
+        # After an unmount, `_finish` is already ending this process.
         if self._finishing is None:
             _log.warning(
                 "data process was fenced off from its mount; exiting so that a successor can take over",
@@ -124,6 +135,7 @@ class FilesystemProcess(Worker):
         self._finishing = asyncio.get_running_loop().create_task(self._finish())
 
     async def _finish(self) -> None:
+        """Flush the remaining writes after the last unmount, create the marker file, and let the process exit."""
         try:
             if self._mount is not None:
                 await self._mount.finish()
@@ -150,6 +162,7 @@ class FilesystemProcess(Worker):
 
     async def _on_stopped(self) -> None:
         if self._finishing is not None:
+            # The marker file is not created then, so a successor completes the flush.
             self._finishing.cancel()
         if self._mount is not None:
             self._mount.stop()
@@ -208,6 +221,7 @@ def main() -> None:
     )
     parser.add_argument("--cache-size", type=int, default=0, help="size limit of the file cache in bytes")
     parser.add_argument("--cache-free", type=float, default=0.0, help="fraction of the disk that the cache leaves free")
+    # A process that is started in advance has nothing more to preload than the imports of this module.
     arguments = parser.parse_args(lifecycle.command_line(lambda: None))
     lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 

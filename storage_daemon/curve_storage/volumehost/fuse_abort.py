@@ -7,6 +7,9 @@ last descriptor (see `worker.shutdown.release_mounts_last`).
 
 An abort loses all data that has not been written yet, so it is used only if no successor will take over the connection
 (see `is_abandoned`).
+
+A block volume is exposed as a loop device whose backing file is in a FUSE mount, which the volume's data process
+serves.
 """
 
 from __future__ import annotations

@@ -4,6 +4,12 @@ Operations on the same volume or mount run one at a time.
 
 Each volume or mount has a *data process* that serves its I/O. The *keeper* holds a copy of every /dev/fuse descriptor,
 and a *spare* is a data process that was started in advance. The package's docstring explains how they work together.
+
+A data process is *inherited* if an earlier volume host started it. It would end with that host's container, so
+`replace_inherited` replaces it. An *orphan* is a mount, loop device or descriptor that belongs to no attached volume.
+
+A volume's *epoch* is a number that the MDS increases when it attaches the volume to another node. The storage rejects
+the writes of older epochs.
 """
 
 from __future__ import annotations
@@ -107,6 +113,7 @@ class VolumeHost:
                     volume=attachment.volume_id,
                     reason=repr(result),
                 )
+        # A volume whose state is unreadable may still be in use, so its mount and device must not count as orphans.
         await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
         await self.mounts.start()
         if self.attachments:
@@ -182,6 +189,7 @@ class VolumeHost:
         """Unregister an attachment if nothing of it is left. If its removal is incomplete, keep trying to finish it."""
         if not attachment.is_removing:
             return
+        # Deleting the volume's directory is the last step of a removal.
         if not self._context.store.directory(attachment.volume_id).exists():
             del self.attachments[attachment.volume_id]
         elif attachment not in self._removals:
@@ -251,6 +259,7 @@ class VolumeHost:
             names = await self._context.keeper.names()
             self.keeper_problem = None
             for supervised in self._supervised():
+                # An operation that holds the lock may be changing the keeper's entry. The next check covers it.
                 if not supervised.lock.locked():
                     await supervised.sync_keeper(names)
         except (CurveError, OSError) as error:
@@ -267,6 +276,9 @@ class VolumeHost:
         self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool, shared: bool = False
     ) -> Attachment:
         """Attach a volume. Repeating the call returns the existing attachment.
+
+        An `epoch` of 0 stands for the volume's current epoch, and is never compared with another. `shared` means that
+        other nodes may have the volume attached too.
 
         Raises:
             FailedPrecondition: The volume is attached with a newer epoch, another backend or another access mode.
@@ -304,7 +316,8 @@ class VolumeHost:
                         f"cannot attach the volume: epoch {epoch} is older than its current epoch, {state.epoch}",
                         where=path or str(volume_id),
                     )
-                # With a newer epoch, the volume has moved to another node and come back.
+                # With a newer epoch, the volume has moved to another node and come back, so the storage rejects the
+                # writes of the existing attachment. The next iteration creates a new one.
                 if not attachment.is_usable() or epoch > state.epoch > 0:
                     await self._detach_locked(attachment, force=False)
                     continue
@@ -314,6 +327,7 @@ class VolumeHost:
                         where=path or str(volume_id),
                         todo=f"Detach it first: curve volume detach {shell_word(volume_id)}",
                     )
+                # Create the loop device again if it has been removed since the first call.
                 await attachment.bind()
                 return attachment
 
@@ -350,6 +364,7 @@ class VolumeHost:
 
     async def upgrade(self, volume_id: int) -> list[tuple[int, UpgradeResult | CurveError]]:
         """Upgrade the data process of one volume, or of all if `volume_id` is 0, and return each volume's outcome."""
+        # The spare has loaded the old code, and would bring it back after a crash.
         self._context.spare.renew()
         chosen = [self.get(volume_id)] if volume_id else list(self.attachments.values())
         return [(each.volume_id, outcome) for each, outcome in await self._run_to_completion(self._upgrade(chosen))]

@@ -97,6 +97,8 @@ class Keeper:
         size = 0
         for name in sorted(name for name in self._entries if name > after):
             size += len(json.dumps({name: self._entries[name].blob}))
+            # Half a packet leaves ample room for the rest of the reply. A page has at least one name, so that the
+            # client always makes progress.
             if names and size > packet.MAX_PACKET // 2:
                 return {"ok": True, "names": names, "more": True}
             names[name] = self._entries[name].blob

@@ -33,7 +33,9 @@ def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
     config.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor = os.open(config.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        # Every running host holds a shared lock, so the exclusive lock proves that no other host is running.
+        # Every running host holds a shared lock, so the exclusive lock proves that no other host is running. Only then
+        # may the directory get its first or another owner. If a host is running, as during an upgrade, this step is
+        # skipped, and the check below requires that both belong to the same cluster.
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _write_record(config, mds)
@@ -68,6 +70,7 @@ def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
     if recorded == list(mds):
         return
     data = "".join(f"{address}\n" for address in mds).encode()
+    # The directory has no owner yet, or belongs to this cluster, some of whose addresses have changed.
     if not recorded or not set(recorded).isdisjoint(mds):
         # A full disk must not keep a host from resuming the volumes that it already has.
         try:
@@ -79,6 +82,7 @@ def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
                 reason=str(error),
             )
         return
+    # The directory belongs to another cluster, and can be adopted only if that cluster has left nothing to resume.
     for directory in (config.volumes, config.mounts):
         if directory.is_dir() and os.listdir(directory):
             raise _refusal(config, recorded, f"which still has state in {directory}")

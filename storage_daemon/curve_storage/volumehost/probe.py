@@ -86,7 +86,11 @@ def perform(operation: str, path: Path) -> None:
 
 
 def _try_write(path: Path) -> None:
-    """Remove an extended attribute that does not exist, for which ext4 starts a transaction."""
+    """Test whether a file system accepts writes, without changing it.
+
+    This removes an extended attribute that does not exist, for which ext4 starts a transaction. A healthy file system
+    therefore answers ENODATA, and one that has become read-only or has shut down answers EROFS or EIO.
+    """
     try:
         os.removexattr(path, "trusted.curve.probe")
     except OSError as error:

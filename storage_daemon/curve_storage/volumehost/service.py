@@ -81,7 +81,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return pb.Empty()
 
     async def Acquire(self, request: pb.AcquireRequest, context: Any) -> pb.Empty:
-        # Unlike other calls, this one ends when its caller gives up, because another node may be made the owner next.
+        # This call makes this node the writer of a shared volume. Unlike the others, it ends when its caller gives up:
+        # another node may be made the writer next, and a late completion would take the volume from it.
         task = asyncio.create_task(self._host.acquire(request.volume_id))
         context.add_done_callback(lambda _context: task.cancel())
         await task

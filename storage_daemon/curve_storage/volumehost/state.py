@@ -47,10 +47,16 @@ class VolumeState:
     """The content of a volume's `state.json`. The field names are part of the file format.
 
     Attributes:
-        properties: The volume's properties as the MDS reports them, so that a version that lacks one keeps it.
+        path: The volume's path at the MDS when it was attached.
+        epoch: The number by which the storage tells this attachment from earlier ones, or 0 for the current one.
+        size: The last known size in bytes, or 0 if no data process has reported it yet.
+        properties: The volume's properties, such as its sector size. They are stored as the text that the MDS reports,
+            so that those which this version does not know are preserved.
         generation: The number of the current data process, starting at 1.
         takeovers: How often a data process was replaced after it died.
+        fenced: Whether all I/O fails, because the volume was deleted or attached to another node.
         shared: Whether other nodes may have the volume attached too.
+        loop_number: The N of /dev/loopN, or -1 if no loop device has been bound.
     """
 
     volume_id: int
@@ -167,6 +173,7 @@ class StateStore:
             return
         mirrored_file.mirror_path(directory / "state.json").unlink(missing_ok=True)
         (directory / "state.json").unlink(missing_ok=True)
+        # The removal is not recursive, so it fails instead of entering a mount point that is still mounted.
         for entry in directory.iterdir():
             if entry.is_dir():
                 entry.rmdir()

@@ -1,4 +1,15 @@
-"""`curve-volume`: the data process that serves one volume as a FUSE file or over NBD (see `worker.lifecycle`)."""
+"""`curve-volume`: the data process that serves one volume as a FUSE file or over NBD (see `worker.lifecycle`).
+
+With FUSE, the volume host binds a loop device to that file. A process that is started with `--takeover` is the
+*successor* of an earlier one, and continues to serve the same device.
+
+Opening a volume for writing fences its previous writer, even one on the same node. A process that is fenced cannot tell
+whether the node has lost the volume, so it exits and leaves its requests to a successor. If the successor cannot open
+the volume either, it serves a `FencedDevice`, which fails all I/O.
+
+A *shared* volume is attached to several nodes, of which one at a time, the *owner*, may write. `Acquire` makes this
+node the owner.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +127,7 @@ class VolumeProcess(Worker):
             return
         self._file = VolumeFile(device)
         self._start_session(self._file, self._finished.set)
+        # The volume may have grown since the kernel last asked the predecessor for its size.
         if arguments.takeover:
             self._invalidate()
 
@@ -150,6 +162,7 @@ class VolumeProcess(Worker):
         volume_id = self._arguments.volume_id
         try:
             state = store.load(volume_id)
+        # If in doubt, keep serving during a shutdown of the node.
         except (CurveError, OSError):
             return True
         # ext4 and XFS have a directory in /sys/fs for each device that is mounted, in whichever namespace.
@@ -163,6 +176,7 @@ class VolumeProcess(Worker):
             await self._shared.close()
 
     async def _close(self) -> None:
+        # `Worker._stop` has called this hook already, unless the process exits for another reason, such as an unmount.
         if self._stage is not WorkerStage.STOPPING:
             await self._on_stopped()
         if self._device is not None:

@@ -2,6 +2,13 @@
 
 When a connection breaks, its calls in flight fail and their outcome is unknown. While a channel is backing off from an
 unreachable address, new calls fail immediately. The caller decides whether and where to retry.
+
+The *data plane* is the binary protocol of the storage daemons. A request has a type, encoded parameters (its *meta*)
+and a payload. Many calls share one connection, and replies are matched by request ID. A HELLO message presents the
+client's token at the start of a connection, and again whenever the token changes.
+
+A call is in `Channel.pending` until it has a result. While there is no connection, its request is also in `_waiting`.
+Cancelling a call does not remove it at once: its reply, or the next run of the timer (`_sweep`), does.
 """
 
 from __future__ import annotations
@@ -28,6 +35,7 @@ _HELLO: Final = int(MessageType.HELLO)
 _CONNECT_TIMEOUT: Final = 3.0
 _MIN_BACKOFF_SECONDS: Final = 0.02
 _MAX_BACKOFF_SECONDS: Final = 0.5
+# The bytes of unsent requests above which new calls fail with Overloaded.
 _MAX_QUEUED: Final = 64 * MiB
 
 log: Final = logs.get("wire.channel")
@@ -93,6 +101,7 @@ class _Link(FrameConnection):
     def __init__(self, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
         self._channel = channel
+        # Why the connection is being closed, if the server has given a reason or has broken the protocol.
         self.error: CurveError | None = None
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
@@ -153,6 +162,7 @@ class Channel:
         self._waiting: dict[int, tuple[int, Buffer, Buffer | Sequence[Buffer]]] = {}
         self._waiting_bytes = 0
         self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        # Until this time, calls fail with `_last_error` instead of starting another attempt to connect.
         self._not_before = 0.0
         self._last_error: CurveError | None = None
         self._sweep_at = float("inf")
@@ -191,6 +201,7 @@ class Channel:
         deadline = loop.time() + timeout
         link = self._link
         if link is not None:
+            # `paused` means that the send buffer is above its high-water mark. Only then is it worth measuring.
             if link.paused and self._too_much_queued(link):
                 future.set_exception(self._overloaded())
                 return
@@ -347,6 +358,7 @@ class Channel:
         self._last_error = error
 
     def on_connection_lost(self, link: _Link, error: Exception | None) -> None:
+        # This connection was never established, and `_connect` reports its failure.
         if link is not self._link:
             return
         self._link = None

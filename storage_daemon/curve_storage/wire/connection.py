@@ -8,6 +8,15 @@ All frames queued during one iteration of the event loop are written together. S
 payloads are passed to the transport without a copy.
 
 A frame consists of a fixed header, a "meta" section with the request's parameters, and a payload (see `frame`).
+
+At any time, the incoming bytes go to one of three places:
+
+- Normally, they go to the receive buffer, from which `_parse` delivers each complete frame.
+- While `_rest` is set, they go directly to the meta section or the payload of a `_LargeFrame` (see `_fill`).
+- While `_discard` is positive, they belong to the payload of a frame that `admit` has refused, and are dropped.
+
+A *violation* is a frame after which the stream cannot be trusted, so it closes the connection. A refusal by `admit`
+concerns only one frame.
 """
 
 from __future__ import annotations
@@ -41,7 +50,12 @@ RECEIVE_BUFFER: Final = 128 * KiB
 LARGE_PAYLOAD: Final = 32 * KiB
 """Payloads of at least this many bytes are received into, and sent from, their own buffer."""
 _MIN_FREE_BYTES: Final = RECEIVE_BUFFER - HEADER_SIZE - DEFAULT_MAX_META - LARGE_PAYLOAD
-"""The receive buffer is compacted when fewer bytes than this remain at its end."""
+"""The receive buffer is compacted when fewer bytes than this remain at its end.
+
+An incomplete frame stays in the buffer only if it is smaller than the three sizes that are subtracted here. Moving it
+to the front therefore always frees at least this much.
+"""
+# The size of the send buffer above which the connection counts as `paused`.
 WRITE_HIGH: Final = 8 * MiB
 
 SHARED_POOL: Final = BufferPool()
@@ -76,7 +90,14 @@ class _LargeFrame:
 
 
 class FrameConnection(asyncio.BufferedProtocol):
-    """The base protocol of a connection. Subclasses implement `admit`, `deliver`, `on_violation` and `closed`."""
+    """The base protocol of a connection. Subclasses implement `admit`, `deliver`, `on_violation` and `closed`.
+
+    Attributes:
+        limits: The maximum sizes of the meta section and the payload, by message type.
+        paused: Whether the peer reads too slowly, so that the send buffer has exceeded WRITE_HIGH.
+        broken: Whether the connection is closed or closing, so that further input is ignored.
+        received: The total number of bytes received.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -201,6 +222,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                 return
             meta_start = start + HEADER_SIZE
             payload_start = meta_start + meta_length
+            # The meta section is incomplete. One of the usual size will fit into the receive buffer, so wait for it.
             if payload_start > end:
                 if meta_length > DEFAULT_MAX_META:
                     self._start = start
@@ -323,15 +345,15 @@ class FrameConnection(asyncio.BufferedProtocol):
             )
             return
         max_meta, max_payload = self.limits.get(kind, UNKNOWN_LIMITS)
+        # An unknown type within the largest known limits is a request of a newer client, and no violation on a server.
+        # Only servers have their own table of limits. The type is added to that table and the frame is parsed again, so
+        # that `admit` rejects it while other requests on the connection continue.
         if (
             kind not in self.limits
-            # Only servers have their own table of limits.
             and self.limits is not KNOWN_LIMITS
             and meta_length <= max_meta
             and payload_length <= max_payload
         ):
-            # This is a request type of a newer version. `admit` rejects it, and other requests on the connection
-            # continue.
             self.limits[kind] = UNKNOWN_LIMITS
             self._start = start
             self._end = end

@@ -4,6 +4,17 @@ A handler is called synchronously on the event loop, and must reply to its reque
 The number and total size of requests in progress are limited across all connections. Beyond those limits, a request is
 rejected with Overloaded before memory is allocated for its payload. Handlers of reads limit their replies in the same
 way with `Request.reserve_reply`.
+
+A frame passes through `ServerConnection.admit` when its header and parameters (its *meta*) have arrived, and through
+`deliver` when its payload is complete. A *one-way* message gets no reply, and does not count toward the limits.
+
+A client presents its token in a HELLO message, which it repeats when the token changes. If the token is rejected or
+expires, the connection stays open for a while and its requests are refused, so that the client can send a new one.
+
+A reply is *pending* from `reserve_reply` until the socket has taken it. It is first *preparing*, while its request is
+unanswered, and then *unsent*. The transport does not report when it has sent data, so each connection and the server
+keep only an upper bound on their pending bytes. Every reservation raises that bound, and it is measured again only when
+it would exceed a limit.
 """
 
 from __future__ import annotations
@@ -82,6 +93,7 @@ class Request:
     ) -> None:
         self._connection = connection
         self._answered = False
+        # Whether the request is included in the server's `inflight` and `inflight_bytes`.
         self._counted = not oneway
         self._id = request_id
         self._oneway = oneway
@@ -169,7 +181,21 @@ class _Route:
 
 
 class ServerConnection(FrameConnection):
-    """One client connection, with its authentication state."""
+    """One client connection, with its authentication state.
+
+    Times are monotonic, except for `expires`, and are 0 if the event has not happened.
+
+    Attributes:
+        identity: What the last accepted token grants. It is None before that, and if the server requires no tokens.
+        expires: The Unix time at which the accepted token expires.
+        client: The name that the client gave in its HELLO, or "" if it has sent none.
+        refused_at: Since when the connection's token has been rejected or expired.
+        closing_since: When `close` was called. The transport stays open until its buffer has been sent.
+        stalled_since: Since when no byte of a partly received frame has arrived.
+        received_before: The value of `received` at the last periodic check that saw progress.
+        is_receiving: Whether the frames from one read of the socket are being handled.
+        flush_after_frames: Whether a reply must be written as soon as those frames have been handled.
+    """
 
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
@@ -189,6 +215,8 @@ class ServerConnection(FrameConnection):
         self._reverify_at = 0.0
         self.is_receiving = self.flush_after_frames = False
         self._authorized = server.verifier is None
+        # The payload size plus 1 of the request that has been admitted but not delivered yet, or 0 if there is none.
+        # If the connection closes in between, that request's share of the in-flight limits must be given back.
         self._reserved = 0
         self._preparing_bytes = 0
         self._pending_bound = 0
@@ -215,7 +243,15 @@ class ServerConnection(FrameConnection):
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def reserve_reply(self, size: int) -> None:
-        """Reserve `size` bytes of memory for a reply, or raise Overloaded. This may close other connections."""
+        """Reserve `size` bytes of memory for a reply, or raise Overloaded. This may close other connections.
+
+        The limit for the whole server depends on how much this connection would have pending:
+
+        - Up to GUARANTEED_REPLY_BYTES, it is _HARD_MAX_REPLY_BYTES. If even that is reached, connections that have more
+          unsent data than this one are closed until the reply fits.
+        - Above that, it is the lower MAX_REPLY_BYTES, which leaves the remainder to the connections that need little.
+        - Above _MAX_REPLY_BYTES_PER_CONNECTION, the reply is always refused.
+        """
         server = self.server
         limit = _HARD_MAX_REPLY_BYTES
         if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
@@ -246,6 +282,7 @@ class ServerConnection(FrameConnection):
 
     def _measure_unsent(self) -> int:
         """Flush the replies, make `_pending_bound` exact, and return the bytes that are still unsent."""
+        # No reserved reply has been queued since the last measurement found nothing unsent.
         if self._pending_bound == self._preparing_bytes:
             return 0
         self.flush()
@@ -268,6 +305,7 @@ class ServerConnection(FrameConnection):
         return self._authorized
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
+        """Check a request's token, type and scope, and the load. Count it as in flight, or send the refusal."""
         server = self.server
         if flags & ~ONEWAY:
             self.fail_protocol(
@@ -306,6 +344,7 @@ class ServerConnection(FrameConnection):
                 return kind in ONE_WAY
             elif kind in ONE_WAY:
                 error = InvalidArgument(f"message type {kind} is one-way", todo="Post it instead of calling")
+            # An idle server admits a request of any size, which could otherwise never run.
             elif server.inflight >= server.max_inflight or (
                 server.inflight_bytes + payload_length > server.max_inflight_bytes and server.inflight
             ):
@@ -458,6 +497,13 @@ class Server:
     """A data-plane server. Timeouts are in seconds.
 
     If `verifier` is None, no token is required, which suits tests and private networks.
+
+    Args:
+        max_inflight: The limit on the number of unanswered requests on all connections.
+        max_inflight_bytes: The limit on the total size of their payloads.
+        hello_timeout: How long a new connection may stay open without a HELLO.
+        refused_timeout: How long a connection may stay open with a rejected or expired token.
+        stall_timeout: How long a peer may pause in the middle of a large frame, or leave its replies unread.
     """
 
     def __init__(
@@ -631,6 +677,7 @@ class Server:
             if connection.closing_since:
                 if now - connection.closing_since > 5:
                     transport.abort()
+            # A client that has sent a HELLO with a rejected token gets the longer timeout of the next branch.
             elif not connection._authorized and now - connection.opened > self._hello_timeout and not connection.client:
                 connection.refuse(
                     _HELLO, 0, Unauthenticated("the client did not send HELLO in time", todo="Present a token")

@@ -42,7 +42,13 @@ _MAX_TEXT = 4096
 
 
 class ErrorBody(msgspec.Struct, omit_defaults=True):
-    """The encoded form of a CurveError: its code, message (`what`), location (`where`) and remedy (`todo`)."""
+    """The encoded form of a CurveError: its code, message (`what`), location (`where`) and remedy (`todo`).
+
+    Attributes:
+        leader: For NotLeader, the server to try instead, if it is known.
+        sn: For OldSequence, the volume's sequence number after a snapshot, with which the write must be repeated.
+        leader_nonce: For NotLeader from an object server, the identity of the process at the address `leader`.
+    """
 
     code: str
     what: str

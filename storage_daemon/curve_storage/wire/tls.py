@@ -116,6 +116,7 @@ class TlsContexts:
         def switch(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
             connection.context = self.current()
 
+        # A listening socket keeps its context for life. This callback runs early in each handshake, and may replace it.
         context.sni_callback = switch
         return context
 

@@ -2,8 +2,11 @@
 
 aiofastnet runs OpenSSL directly on two fixed buffers and on those of the protocol, which saves copies and allocations
 (`python -m bench.micro.wire`). Only this module knows the library, whose version is pinned because the layer is not in
-its public interface. The public functions poll the socket themselves. On uvloop, they then miss a reset that arrives
-together with data, so the connection would stay open forever.
+its public interface. The public functions cannot be used, because they poll the socket themselves. On uvloop, they then
+miss a reset that arrives together with data, so the connection would stay open forever.
+
+The layers of a connection are, from top to bottom: the data-plane protocol, `_TlsTransport`, aiofastnet's transport
+(`_inner`), and the event loop's transport for the socket.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ class _TlsTransport(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._inner = transport
+        # With this limit, aiofastnet calls `pause_writing` as soon as the socket leaves any data untaken.
         self._inner.set_write_buffer_limits(high=0)
         self._contexts.watch(self, self._authorities)
         self._protocol.connection_made(cast(asyncio.Transport, self))
@@ -131,6 +135,8 @@ class _TlsTransport(asyncio.BufferedProtocol):
                 piece = piece[:_SLICE_SIZE]
             self._queued_bytes -= len(piece)
             inner.write(piece)
+        # As in asyncio's own transports, the protocol resumes only at a quarter of the limit, so that it does not
+        # alternate with every write.
         if not self._is_protocol_paused and self._queued_bytes > self._high_water:
             self._is_protocol_paused = True
             self._protocol.pause_writing()

@@ -64,6 +64,7 @@ class _Body(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     epoch: int
     rights: str
     expires: float
+    # The ID of the signing key.
     kid: str
 
 
@@ -76,6 +77,12 @@ class TokenClaims:
     """What a verified token grants: access to the object with ID `number` of its `kind`.
 
     The kind "cluster", with number 0, grants access to everything.
+
+    Attributes:
+        epoch: The highest fencing epoch with which the holder may write. A snapshot's token has the number of the
+            snapshot here instead.
+        rights: "r" for reading, or "rw" for reading and writing.
+        expires: The Unix time at which the token expires.
     """
 
     kind: str
@@ -99,6 +106,8 @@ class TokenClaims:
             )
         if write and self.rights != "rw":
             raise PermissionDenied("the token allows only reading", todo=f"Open the {kind} for writing")
+        # A client must not get around fencing by claiming a newer epoch than the MDS gave it. Rejecting an outdated
+        # epoch is left to the fencing itself.
         if write and epoch > self.epoch:
             raise PermissionDenied(
                 f"the token is for epoch {self.epoch}, but the request has epoch {epoch}",

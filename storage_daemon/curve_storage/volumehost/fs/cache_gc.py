@@ -82,6 +82,7 @@ class RetainedCacheCollector:
             # A time far in the future means that the clock was wrong. Such a cache must not stay forever.
             is_expired = abs(wall - retained_at) > self._config.keep
             if is_expired or excess.remains:
+                # The size is about to change, so the next pass must measure it again.
                 del self._sizes[cache]
                 _shrink(cache, excess, completely=is_expired)
 
@@ -101,8 +102,10 @@ def _shrink(cache: Path, excess: _Excess, *, completely: bool) -> None:
         (cache / (file.name + CHECKSUM_SUFFIX)).unlink(missing_ok=True)
         (cache / file.name).unlink(missing_ok=True)
         excess.bytes -= file.disk_bytes
+        # The data and the checksums are separate files.
         excess.inodes -= 2
-    # A new mount may have taken the cache in the meantime.
+    # No cached file is left, so remove the remaining files, such as the marker that names the file system. That fails
+    # if a new mount has taken the cache in the meantime.
     with suppress(OSError):
         for name in os.listdir(cache):
             (cache / name).unlink()

@@ -2,6 +2,19 @@
 
 The volume host never accesses the mount point or a file below it. Such a call could deadlock, because the host may have
 to start the very process that would answer it.
+
+`state.served` is saved once the mount operation has succeeded, and cleared when a removal begins that cannot wait for
+the data process. A restarted volume host continues a mount that has this flag, and removes any other.
+
+A mount ends in one of three ways:
+
+- Normally, the last unmount makes the kernel end the FUSE connection. The data process flushes its writes, *releases*
+  the mount (unregisters it at the MDS), creates the file `FINISHED` and exits. The supervision loop removes the rest.
+- If no process holds the connection's descriptor any more, the mount is *lost*. `_failure` is set, and the supervision
+  loop removes the mount once it has been unmounted.
+- After a forced unmount or a failed mount operation, `_remove` kills the data process without waiting for its writes.
+
+In the last two cases the mount is still registered at the MDS, and `fs.registry` releases it.
 """
 
 from __future__ import annotations
@@ -133,6 +146,7 @@ class FileMount(SupervisedProcess):
             DeadlineExceeded: The remaining writes are still pending, and `force` is not set.
         """
         found = self.find_mounts()
+        # An unmount affects the topmost mount at a path, which may belong to someone else.
         if find_topmost(self._mount_point, mounts()) in found:
             try:
                 await unmount(self._mount_point, lazy=False, deadline=PROBE_TIMEOUT)
@@ -159,6 +173,7 @@ class FileMount(SupervisedProcess):
                 where=self.where,
                 todo="Wait for it to finish automatically, or use --force to discard writes that were not synced",
             )
+        # Either `force` is set or the mount is lost, so there are no writes to wait for.
         await self.stop_supervising()
         await self._remove()
 
@@ -201,6 +216,7 @@ class FileMount(SupervisedProcess):
     async def _supervision_loop(self) -> None:
         """Supervise the data process until it has finished or the mount is lost, and then remove the mount."""
         await super()._supervision_loop()
+        # The loop ends only after a failure, or when the data process has created `FINISHED`.
         self.released = self._failure is None
         # A lost mount stays in place until the user unmounts it. Otherwise applications would write to the directory
         # below the mount point.
@@ -239,9 +255,11 @@ class FileMount(SupervisedProcess):
                 # Once this is saved, no volume host starts a successor.
                 self._save(served=False)
         found = self.find_mounts()
+        # Abort the connection first. That fails all pending requests, which no process will answer any more.
         if found:
             _major, connection = found[0].device
             fuse_abort.abort(connection)
+        # A process that has released the mount is exiting by itself, and gets the time to close its files.
         for process in [self.process] if self.process is not None else await self._find_processes():
             if not self.released:
                 process.kill()
@@ -251,7 +269,8 @@ class FileMount(SupervisedProcess):
         if find_topmost(self._mount_point, mounts()) in found:
             await unmount(self._mount_point, lazy=True, deadline=PROBE_TIMEOUT)
         if not self.released:
-            # A full disk must not prevent the unmount.
+            # This file outlives the directory, so that even a restarted volume host releases the mount at the MDS. A
+            # full disk must not prevent the unmount.
             with suppress(OSError):
                 write_atomic(self._directory.with_suffix(UNRELEASED), b"")
         await asyncio.to_thread(shutil.rmtree, self._directory, ignore_errors=True)

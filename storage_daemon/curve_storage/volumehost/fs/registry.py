@@ -1,4 +1,12 @@
-"""The registry of all file system mounts on this node."""
+"""The registry of all file system mounts on this node.
+
+A mount stays registered until it has been removed completely. One that is already unmounted may still be flushing its
+writes, so a path can have several entries. A mount is *defunct* if it has neither a mount point nor a data process, as
+after a reboot. Its removal leaves its disk cache for the next mount of the same file system.
+
+The MDS also has a record of each mount, which the data process normally *releases* when it finishes. If it could not,
+the registry does that in the background. An empty file with the suffix `UNRELEASED` records that duty across restarts.
+"""
 
 from __future__ import annotations
 
@@ -102,8 +110,10 @@ class MountRegistry:
                 f"cannot mount at {path!r}: the path is relative or overlaps the volume host's root directory",
                 todo="Choose the absolute path of a directory",
             )
+        # A repeated call for a known path skips this check, and therefore works without the MDS.
         if not self._mounts_at(path):
             await self._refuse_to_hide_store(filesystem, path)
+        # Wait only if a new mount will be created, which is the case if no entry for this path is still mounted.
         if not any(existing.find_mounts() for existing in self._mounts_at(path)):
             await self._wait_for_predecessors(filesystem)
         for existing in self._mounts_at(path):
@@ -161,6 +171,7 @@ class MountRegistry:
             raise NotFound("no Curve file system is mounted at this path", where=path, todo="See `curve fs mounts`")
         for mount in reversed(found):
             async with mount.lock:
+                # The mount may have been removed while this call was waiting.
                 if mount.state.id in self.by_id:
                     await mount.unmount(force=force)
 

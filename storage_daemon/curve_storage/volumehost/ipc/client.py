@@ -135,6 +135,8 @@ class KeeperClient:
         """
         try:
             reply, descriptors = await self._call("get", name=name)
+        # The keeper's refusals are plain text, which arrives as Internal. It refuses a valid `get` only for an unknown
+        # name.
         except Internal as error:
             raise NotFound(error.what, where=name) from error
         return descriptors[0], reply["blob"]

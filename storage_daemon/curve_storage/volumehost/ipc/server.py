@@ -58,7 +58,8 @@ class ControlServer:
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
             with suppress(FileNotFoundError):
-                # Socket names restart with each attachment, so the path may belong to another process by now.
+                # The numbers in socket names start at 1 again when a volume is attached again, so the path may belong
+                # to another process by now.
                 if os.path.samestat(self._path.stat(), self._socket_stat):
                     self._path.unlink()
             self._listener.close()
@@ -92,7 +93,9 @@ class ControlServer:
         self._tasks.spawn(self._reply(connection, message))
 
     async def _execute(self, connection: socket.socket, operation: Operation) -> Reply:
-        # Another node may be made the owner once the caller has given up. All other operations run to completion.
+        # `Acquire` makes this node the writer of a shared volume. Once its caller has given up, another node may be
+        # made the writer, and a late completion would take the volume from it. The caller sends nothing more, so a
+        # readable connection means that it has hung up. All other operations run to completion.
         if isinstance(operation, Acquire):
             task = asyncio.current_task()
             assert task is not None

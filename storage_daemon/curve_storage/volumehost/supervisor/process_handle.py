@@ -2,6 +2,10 @@
 
 A data process runs in its own session and outlives the volume host. It is identified by its control socket. Its exit is
 detected through a pidfd, which works even if it is not a child of this process.
+
+A process *hangs* if it does not answer on its control socket. `HangTimer` leaves out the time that it has waited for a
+CPU, because the replacement of a starved process would be starved too. A request can therefore time out several times
+before the process counts as hung and is killed.
 """
 
 from __future__ import annotations
@@ -171,6 +175,7 @@ class DataProcess:
     @property
     def was_terminated(self) -> bool:
         """Whether the process is a child of this one, and has exited because of SIGTERM."""
+        # The first status means that the signal killed it, and the second that it handled the signal and then exited.
         return self._child is not None and self._child.returncode in (-signal.SIGTERM, 128 + signal.SIGTERM)
 
     @property
@@ -216,6 +221,7 @@ class DataProcess:
             try:
                 self.report = await self.call(Ping(), timeout=timeout)
             except Unavailable:
+                # The process is alive but cannot be asked, so rely on its last report.
                 return self.report.connections > 0
             if not self.report.connections:
                 break
@@ -283,6 +289,7 @@ class DataProcess:
                     self.kill()
                     await asyncio.wait([self.exited], timeout=hang_timeout)
                     return
+                # Retry soon, because the process may just not be listening yet.
                 interval_now = _POLL_INTERVAL * 5
             else:
                 interval_now = seconds_to_next_tick(interval, self._clock.monotonic())
@@ -363,6 +370,7 @@ def _stat_field(stat: str, position: int) -> int:
 async def _kill_unresponsive(control: Path, clock: Clock) -> None:
     """Kill the process that listens on a control socket but does not reply."""
     pid = find_listener_pid(control)
+    # The PID is 0 if it is unknown, and 1 is the init process, which must never be killed.
     if pid is None or pid <= 1:
         return
     try:

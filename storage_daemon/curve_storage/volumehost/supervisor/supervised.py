@@ -6,6 +6,11 @@ A data process is replaced in one of two ways. In a *takeover*, it has died, and
 a *live upgrade*, the new one first opens the volume on *standby* while the old one still serves. To *adopt* a process
 is to supervise one that an earlier volume host has started. The *facts* of a connection are the parameters that FUSE
 has negotiated, which every later process needs.
+
+Two rules explain most of the order of the steps. The kernel ends a connection for good when the last copy of its
+descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
+request must not fail merely because its process is being replaced. Before an upgrade, the old process is therefore
+*prepared*: it *withholds* the reply to any request that fails, and the next process runs that request again.
 """
 
 from __future__ import annotations
@@ -245,8 +250,10 @@ class SupervisedProcess(ABC):
         best = found[0] if found else None
         if best is not None:
             self._observe(best.report)
-        # This must precede the kills below.
+        # This must precede the kills below, because one of these processes may hold the last copy of the descriptor.
         await self._secure_descriptor(found)
+        # A process on standby waits for a `Go` that this host never sends. If no process is kept, the supervision loop
+        # starts a new one.
         if best is not None and best.report.stage in (WorkerStage.SERVING, WorkerStage.OPENING):
             self.process = best
         for process in found:
@@ -285,10 +292,14 @@ class SupervisedProcess(ABC):
     async def _recover_descriptor(self) -> bool:
         """Try to give the keeper process a FUSE descriptor back that it has lost, and return whether that succeeded.
 
-        While the connection is alive, a data process that is still starting may hold a copy.
+        While the connection is alive, a data process that is still starting may hold a copy, although it has no control
+        socket yet. A call on the mount tells whether it is worth waiting for one: the call hangs for as long as some
+        process holds the descriptor without serving it. After a success, the processes that were found are killed, so
+        that the caller can start a single new one.
         """
         until = self._clock.monotonic() + PROBE_TIMEOUT
-        # The time limit only ends the wait for a process that is stuck while exiting, and not for a slow one.
+        # Wait without a limit for a process that is running, however slow it is. The limit is for one that is stuck in
+        # the kernel while exiting, which holds the descriptor but will never answer.
         while self._clock.monotonic() < until or has_running_process(self._directory):
             if found := await self._find_processes():
                 self._observe(found[0].report)
@@ -319,7 +330,7 @@ class SupervisedProcess(ABC):
             ]
         )
         if report.stage is WorkerStage.STANDBY and self.process is not None:
-            # No upgrade is in progress, so this process would stay on standby forever.
+            # Supervision pauses during an upgrade, so none is in progress, and nothing would ever end this standby.
             self.process.kill()
 
     def _supervise(self) -> None:
@@ -355,6 +366,7 @@ class SupervisedProcess(ABC):
                     self._log.error(
                         "killed data process has not exited; starting its replacement anyway", pid=process.pid
                     )
+                # Back off only if processes keep exiting before, or just after, they begin to serve.
                 is_stable = clock.monotonic() - started_at > _MIN_STABLE_SECONDS
                 served = process.report.stage is WorkerStage.SERVING and is_stable
                 self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
@@ -482,6 +494,7 @@ class SupervisedProcess(ABC):
                 await new.wait_or_kill(STOP_TIMEOUT)
             await _cancel_upgrade(old)
             raise
+        # From here on, the old process cannot be resumed. If the new one fails, the supervision loop replaces it.
         stopped = self._clock.monotonic()
         try:
             await old.call(Stop(), timeout=self._graceful_stop_timeout)

@@ -2,6 +2,8 @@
 
 The warm spare has imported everything, and waits on a socket for its arguments and descriptors. It exits with its
 volume host.
+
+A *takeover* is the start of a new data process in place of one that has died. The I/O of applications waits meanwhile.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from curve_storage.volumehost.ipc.messages import (
 _log = logs.get("spare")
 # Seconds before a used spare is replaced, so that the process that is taking over gets the CPU first.
 _REFILL_DELAY = 2.0
+# Seconds by which the start of a spare is postponed at a time, while another data process is starting.
 _POSTPONE_INTERVAL = 0.5
 _UNUSED_SECONDS = 60.0
 """Seconds for which a spare is kept on a node without such data processes, in case a pod is only being replaced."""
@@ -40,6 +43,7 @@ def child_environment() -> dict[str, str]:
 
 def is_orphaned() -> bool:
     """Return whether the volume host that started the current data process has exited."""
+    # The kernel gives a process another parent when its own exits.
     return os.environ.get(_HOST_PID_VARIABLE, str(os.getppid())) != str(os.getppid())
 
 

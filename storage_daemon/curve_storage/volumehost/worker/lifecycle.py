@@ -9,6 +9,18 @@ Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when i
 
 The *facts* of a connection are the parameters that FUSE has negotiated. A process is an *orphan* if the volume host
 that started it has exited before it began to serve.
+
+A request must not fail merely because its process is being replaced. The new process of an upgrade may fence the old
+one by opening the volume, so the host first sends `Prepare` to the old one. From then on, that process *withholds*
+errors: it leaves failed requests unanswered, and its successor runs them again. `Resume` undoes that if the upgrade is
+cancelled.
+
+A process ends in one of these ways, all of which set `_finished`:
+
+- `_stop` follows `Stop` or a signal, and gives the requests in flight a moment to complete.
+- `_exit_for_successor` does not wait for them. It is for a process that is fenced, or has withheld a reply.
+- `_fail` follows an error during the start, and waits until the host has fetched that error.
+- The kernel ends the FUSE connection, or an orphan stops waiting.
 """
 
 from __future__ import annotations
@@ -101,6 +113,7 @@ class Worker(ABC):
         self._facts = msgspec.json.decode(arguments.facts, type=SessionParameters) if arguments.facts else None
         self._cipher: FileCipher | None = None
         """Encrypts the requests that are saved for the next process."""
+        # Whether the process was started for an upgrade, and has not received `Go` yet.
         self._awaits_go: bool = arguments.standby
         self._termination: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
@@ -178,6 +191,7 @@ class Worker(ABC):
         try:
             while self._stage is WorkerStage.SERVING:
                 report = self._report()
+                # Changed statistics show that requests have completed since the last iteration.
                 is_active = report.inflight > 0 or report.statistics != statistics
                 statistics = report.statistics
                 if reason := timer.reason_to_stop(
@@ -189,19 +203,23 @@ class Worker(ABC):
                     break
                 await asyncio.sleep(_RETRY_INTERVAL)
         finally:
-            # Otherwise the volume host has stopped this process for a successor, or the connection has ended.
+            # There is nothing to do if the volume host has stopped this process for a successor in the meantime, or if
+            # the connection has ended.
             if self._stage is not WorkerStage.STOPPING and not self._finished.is_set():
                 is_serving = self._stage is WorkerStage.SERVING
                 await self._stop()
                 keeper = self._root / "keeper.sock"
+                # Without the keeper, no successor can get the descriptor, so the remaining requests must fail. If the
+                # keeper may be running, this is perhaps no shutdown of the node, and the connection stays.
                 if is_serving and _is_connection_alive(self._arguments.descriptor) and _is_refused(keeper):
                     self._end_connection()
 
     async def _wait_as_orphan(self) -> None:
         """Hold the FUSE descriptor open without serving, because the volume host that started this process has exited.
 
-        The next volume host may have searched before this process had a control socket, and started another one. If
-        not, it may need the descriptor from this process.
+        This process must not serve: the next volume host may have searched before it had a control socket, and started
+        another one. It must not exit either, because it may hold the last copy of the descriptor. A volume host that
+        finds it takes the descriptor if necessary, and then kills it, as it does with every process on standby.
         """
         _log.warning(
             "volume host exited while this data process was starting; keeping the FUSE connection open but idle"
@@ -259,6 +277,7 @@ class Worker(ABC):
             inherited=self._take_saved_requests(),
             long_running=self._load_long_running(),
         )
+        # The kernel sends INIT only once for each connection, so a successor uses the parameters of its command line.
         if self._facts is not None:
             self._on_negotiated(self._facts)
         return session
@@ -380,6 +399,8 @@ class Worker(ABC):
         if self._session.withheld:
             # Only a successor receives the withheld requests again.
             self._exit_for_successor()
+        # A process that is exiting must go on withholding, because the requests that it cancels belong to its
+        # successor.
         elif not is_exiting:
             self._session.withhold_errors = False
 
@@ -429,6 +450,7 @@ def _is_connection_alive(descriptor: int) -> bool:
     """Return whether the descriptor belongs to a FUSE connection that is still alive."""
     if descriptor < 0:
         return False
+    # The kernel reports POLLERR on /dev/fuse once the connection has been unmounted or aborted.
     poll = select.poll()
     poll.register(descriptor, select.POLLERR)
     return not poll.poll(0)

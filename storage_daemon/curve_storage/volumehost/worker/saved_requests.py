@@ -6,8 +6,10 @@ checksum, because a write with corrupt data would be acknowledged.
 
 The requests of an encrypted volume or file system hold plaintext, so they are encrypted before they are saved.
 
-A process that crashes saves nothing, and its successor can only fail the requests. A second file gives it the IDs that
-are too old to guess. That file needs no checksum, because the kernel ignores a reply to an ID that it does not know.
+A process that crashes saves nothing, and its successor can only fail the requests. It does not know their IDs, but IDs
+increase, so it sends an error for each ID in a window below that of the first new request. A *long-running* request,
+such as a wait for a lock, can be older than that window, so a second file lists those IDs. That file needs no checksum,
+because the kernel ignores a reply to an ID that it does not know.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ def take(directory: Path, cipher: FileCipher | None = None) -> list[bytes]:
         data = path.read_bytes()
     except FileNotFoundError:
         return []
+    # Delete the file before any request runs, so that a later process does not run them once more.
     path.unlink()
     requests = []
     start = 0
