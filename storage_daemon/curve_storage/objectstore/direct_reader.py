@@ -5,6 +5,10 @@ GET also makes the server find a copyset's new leader, whose address then comes 
 
 A *ticket* is a signed permission to read one part of an object from one chunkserver. Tickets expire, and are cached
 until shortly before that.
+
+The caller verifies data with checksums that each cover a fixed piece of the object. The *margins* of a read are the
+rest of its first and of its last piece. A chunkserver can send their checksums instead of their data, which keeps small
+reads small.
 """
 
 from __future__ import annotations
@@ -63,7 +67,15 @@ class DirectData:
 
 
 class _Connection:
-    """The channel to one chunkserver. Reads use it once `probe` has returned True."""
+    """The channel to one chunkserver. Reads use it once `probe` has returned True.
+
+    Attributes:
+        probe: A ping, which shows whether the chunkserver can be reached from this node.
+        wait_until: The time until which reads wait for the probe, instead of going to the object server.
+        retry_at: The earliest time for a new probe, if this one or a read has failed.
+        has_failed: A read has got no answer.
+        was_used: A read has asked for it since the last sweep. Otherwise the next sweep closes it.
+    """
 
     def __init__(self, channel: Channel, probe: asyncio.Task[bool], wait_until: float) -> None:
         self.channel = channel
@@ -115,6 +127,7 @@ class DirectReader:
     def record_failure(self) -> None:
         """Count a read that is left to the object server. Repeated failures pause direct reads."""
         self.fallbacks += 1
+        # Failures during a pause do not extend it. `is_paused` ignores the time while failures are tolerated.
         if not self.is_paused:
             self._failures += 1
             doublings = min(self._failures - _TOLERATED_FAILURES - 1, 16)
@@ -190,6 +203,7 @@ class DirectReader:
                 return None
             connections.append(connection)
         replies = await self._send(connections, [meta for _, meta in requests])
+        # The tickets may be outdated, for example by naming a former leader, so the next read requests new ones.
         if replies is None or sum([len(reply.payload) for reply in replies]) != high - low:
             if requests:
                 self.drop_tickets(name)

@@ -3,6 +3,10 @@
 The *ledger* (`view.ledger`) charges the space of each pool to its volumes. *Held* bytes are those that a volume stores
 only for its snapshots. The *reserve* (`view.space_reserve`) keeps the last part of nearly full disks from the volumes
 that store more than their size.
+
+A *layer* is a file on a chunkserver with the blocks of a chunk that were written after a snapshot, or to a clone. A
+*tenant* is the namespace of a volume's PVC, or else its owner. Each tenant has a *share* of the trash that others
+cannot purge (`view.trash`).
 """
 
 from __future__ import annotations
@@ -75,7 +79,8 @@ class SpaceMeter:
         self._caller = caller
         self.reserve = SpaceReserve()
         self.volumes_at_risk: tuple[int, ...] = ()
-        # The volumes that the running `measure_all` has yet to record, as they were when it began.
+        # The volumes that the running `measure_all` has yet to record, as they were when it began. `measure` removes
+        # its volume from here, so that the older figures of `measure_all` do not overwrite its own.
         self._unrecorded: dict[int, EntryRecord] = {}
         self._last_measurement = -math.inf
         # The used bytes of each disk when the last measurement began.
@@ -119,7 +124,9 @@ class SpaceMeter:
             # Nothing is blocked unless the pool is overcommitted and some volume exceeds its size.
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
-            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
+            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full. Asking
+            # for all that is charged yields all such trash, and purges nothing yet. It raises the threshold, but not
+            # beyond the point at which the purging begins.
             _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}
@@ -136,7 +143,8 @@ class SpaceMeter:
             self._space.ledger.totals(pool.name).estimates and not context.describe_local_losses(pool)
             for pool in self._pools.block_pools()
         )
-        # In both cases, requests may be waiting for the next measurement.
+        # Requests may be waiting for the next measurement: for a deleted volume whose charge is only an estimate, or
+        # for a blocked volume to be released. The estimates of a pool with a lost local disk cannot be resolved.
         if has_estimates or self.reserve.volumes:
             return _MEASURE_EVERY_SECONDS
         on_one_disk = max(tables.chunks_on.values(), default=0) * CHUNK_SIZE / _BYTES_PER_DISK_AND_INTERVAL
@@ -178,6 +186,7 @@ class SpaceMeter:
         async for volumes in batches(list(self._unrecorded), 50):
             for volume in volumes:
                 entry = self._unrecorded.pop(volume, None)
+                # A volume with a segment in a silent copyset has an incomplete total, and keeps its old figures.
                 if entry is not None and not (silent and silent.intersection(tables.segments_of(volume).copysets())):
                     ledger.record(entry, totals[volume])
             ledger.refresh()
@@ -196,13 +205,20 @@ class SpaceMeter:
         return None
 
     async def _remove_forged_snapshot(self, volume: int, usage: VolumeUsage) -> None:
-        """Adopt a snapshot number that a writer has made up, so that the next cut drops the snapshot that it caused."""
+        """Adopt a snapshot number that a writer has made up, so that the next cut drops the snapshot that it caused.
+
+        Every write carries the volume's snapshot number. A writer can bring a new number to a copyset before the MDS's
+        *cut*, the message that lists the snapshots, arrives there. The copyset then takes a provisional snapshot, and
+        accepts no further number until a cut confirms this one. If the MDS never issued the number, no such cut would
+        come. Raising `cut_version` makes the snapshot cleaner send one, without that snapshot.
+        """
         context = self._context
         async with context.locks.hold(volume):
             entry = self._tables.entries.get(volume)
             if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
                 return
             # The cut lets the writer forge another number, so it must wait while the layers of earlier ones pile up.
+            # Permitted snapshots can exceed the limit by the volume's size for a backup, and again by overwriting.
             if usage.held > snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size:
                 return
             version = context.next_epoch(entry.cut_version)
@@ -229,6 +245,7 @@ class SpaceMeter:
         they keep its deleted snapshots. If it is at the limit because of its deleted sources, it is flattened, so that
         a later request succeeds.
         """
+        # A volume whose snapshot number is 0 has never had a snapshot and is no clone, so it holds nothing.
         if entry.sn:
             await self.measure(entry.id)
         ledger = self._space.ledger
@@ -243,6 +260,7 @@ class SpaceMeter:
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
         snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
+        # A backup deletes its snapshot when it ends, so these two limits do not apply to it.
         if not for_backup:
             self._check_deleted_volumes(entry, name)
             self._check_pool(entry, name, own)

@@ -7,6 +7,15 @@ the body as a MessagePack map. A value that is stored under the wrong key is the
 Fields are stored by name and must never be renamed or removed. New fields need defaults. Fields written by a newer
 version are preserved when a record is rewritten. Data that must stop an older version from leading goes into a new
 table.
+
+Some terms recur in the records of volumes:
+
+- The *snapshot number* `sn` of a volume is carried by each of its writes. Snapshot s consists of the writes with
+  numbers up to s, so taking it raises the volume's number above s.
+- A *cut* is the versioned message that tells the copysets a volume's `sn` and its list of snapshots.
+- A *serial number* is the leading part of a segment's chunk IDs, and increases with each allocation.
+- A deleted volume is in the *trash* (its parent is `TRASH_ID`) until it is *purged*, which cannot be undone.
+- A restore of the metadata *skips* copysets that do not answer, if the administrator tells it to.
 """
 
 from __future__ import annotations
@@ -143,6 +152,9 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
         properties: What follows its data into every copy. Its snapshots have the same, and so do not store them.
+        origin: What it was cloned from. Unlike `sources`, this remains after flattening.
+        flattening: The data that it shares with `sources` is being copied into it.
+        original_path: Its path before it was deleted. It is empty outside the trash.
     """
 
     id: int
@@ -422,6 +434,9 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         scatter_width: The lowest scatter width among its chunkservers when it was created.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
         abandoned: It is being deleted together with its volumes; see `pool_abandonment`.
+        zones: The number of zones that each of its copysets must span.
+        requested_scatter: The scatter width that was asked for, or 0.
+        deleting: Its deletion has begun, and nothing new is placed in it.
     """
 
     id: int
@@ -717,6 +732,8 @@ def decode(key: str, value: bytes) -> EtcdRecord:
         raise newer(f"a table {table!r}")
     try:
         record: EtcdRecord = _decoders[table].decode(body)
+        # Fields are never removed, so only a record with more of them can have unknown ones. This test spares all
+        # others a second decoding.
         if _count_fields(body) > _FIELDS[table]:
             known = record.__struct_fields__
             every = msgspec.msgpack.decode(body)

@@ -1,6 +1,10 @@
 """The segments of a volume in a compact form. A PiB has a million of them.
 
 Each segment is one short `bytes` object, which the garbage collector does not track. Its record is rebuilt on access.
+
+A record lists the copyset of each of its 64 chunks, but these normally repeat: with two copysets per segment, the list
+is A, B, A, B and so on. Only the pattern (A, B) and its number of repetitions (32) are stored. Together with the pool,
+they are the segment's *placement*. `born` is the number of the first snapshot that can include the segment.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
     __hash__ = None  # type: ignore[assignment]
 
     def put(self, record: SegmentRecord) -> None:
+        # A replaced segment may leave a copyset unused, so the cached `_copysets` must be computed from the start.
         if record.index in self._packed:
             self._copysets = ()
             self._examined = 0

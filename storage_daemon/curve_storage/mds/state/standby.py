@@ -7,6 +7,9 @@ that was restored from a backup uses them again. If the old marker is gone, afte
 are loaded again.
 
 A new leader writes its marker with its first fenced commit. No earlier leader can commit after that.
+
+A *fenced* commit is one that etcd accepts only from the current leader. While a backup is being loaded into etcd, the
+records are a mixture that may be inconsistent, so a standby keeps no copy during that time.
 """
 
 from __future__ import annotations
@@ -164,7 +167,8 @@ class StandbyTables:
             self._copy = tables, marker
         except Unavailable:
             raise
-        # The other errors mean that somebody other than an MDS has written records that contradict each other.
+        # A CurveError means that the changes cannot be proved complete, or cannot be decoded. KeyError and ValueError
+        # mean that somebody other than an MDS has written records that contradict each other.
         except (CurveError, KeyError, ValueError) as error:
             self._discard(error)
 
@@ -183,7 +187,11 @@ class StandbyTables:
         return await self._read_stream(first, last, _REPLY_TIMEOUTS_SECONDS[-1])
 
     async def _read_stream(self, first: _Marker, last: _Marker, timeout: float) -> tuple[list[Change], _Marker]:
-        """Return the changes of records between two markers, and the last marker as the stream has reported it."""
+        """Return the changes of records between two markers, and the last marker as the stream has reported it.
+
+        The stream must begin with the first marker, and must have the last one no later than at its revision. Anything
+        else shows that etcd's history is not the one in which the markers were written, and raises Aborted.
+        """
         changes: list[Change] = []
         has_first_marker = False
         async with aclosing(replay(self._client, _WATCHED, first.revision, timeout)) as stream:

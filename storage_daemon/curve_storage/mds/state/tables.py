@@ -3,6 +3,10 @@
 A change is first committed to etcd, conditional on this MDS being the leader, and only then applied in memory. If the
 outcome of a transaction is unknown, the state is abandoned: the leader resigns, and the next leader loads what etcd
 really contains.
+
+`records` defines the record types and their terms. In short, a *held* segment was replaced by a rollback and is kept
+for snapshots, a *freed* one is out of use, and a *hidden* snapshot exists only for the volumes that share its data. A
+volume's *facts* are the copy of its records in some copysets, its *homes*.
 """
 
 from __future__ import annotations
@@ -181,6 +185,11 @@ class Tables:
         return None
 
     def put(self, record: EtcdRecord) -> None:
+        """Insert or replace a record, and update all indices.
+
+        A replacement removes the old version from the indices and adds the new one. Segments, copysets and chunkservers
+        are updated in place instead.
+        """
         if isinstance(record, SegmentRecord):
             self._put_segment(record)
             return
@@ -282,6 +291,7 @@ class Tables:
                 self.changed_layered.discard(record.id)
                 for source in record.sources:
                     _remove_nested(self.dependants, source, record.id)
+                    # The source may now be able to drop a hidden snapshot, so the cleaner must examine it.
                     if source[0] in self.layered:
                         self.changed_layered.add(source[0])
             case HeldSegmentRecord():
@@ -465,7 +475,10 @@ class Tables:
         return [entry for entry in self.trashed() if entry.status == DELETING]
 
     def is_removable(self, entry: EntryRecord) -> bool:
-        """Return whether a volume was deleted permanently, and neither a snapshot nor another volume needs its data."""
+        """Return whether a volume was deleted permanently, and neither a snapshot nor another volume needs its data.
+
+        A volume that was rolled back depends on its own snapshot, which does not count.
+        """
         return entry.status == DELETING and all(
             snapshot.hidden and all(each == entry.id for each in self.dependants.get((entry.id, sn), ()))
             for sn, snapshot in self.snapshots.get(entry.id, {}).items()
@@ -507,7 +520,10 @@ class Tables:
         return [each.segment for each in self.held.get(volume, {}).values()]
 
     def copysets_with_layers(self, volume: int) -> list[CopysetKey]:
-        """Return the copysets that hold a segment of the volume or of one of its snapshots."""
+        """Return the copysets that hold a segment of the volume or of one of its snapshots.
+
+        These are all that can have its chunk files or its *layers*, the files with the blocks written after a snapshot.
+        """
         held = {key for each in self.held_segments(volume) for key, _ in count_chunks(each.pool, each.copysets)}
         return sorted(held.union(self.segments_of(volume).copysets()))
 
@@ -690,8 +706,13 @@ class ClusterState:
     async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0, minimum: int = 0) -> int:
         """Reserve `count` consecutive IDs from a counter and return the first.
 
-        IDs are never issued twice. They are reserved in etcd in batches, so a leader change leaves a gap. `floor` is a
-        lower bound for the first ID of this term, and `minimum` one for the result of this call.
+        IDs are never issued twice. etcd stores only an upper bound, which is raised by `batch` at a time, and the next
+        leader continues from that bound. A leader change therefore leaves a gap.
+
+        There are two ways to make the counter jump ahead. `floor` applies only to the first call of a term that passes
+        one. Callers derive it from the wall time, to skip IDs that lost metadata may have issued, and applying it every
+        time would use up the batch and cost a write to etcd. `minimum` applies to every call that passes it, and is for
+        a caller that needs this particular ID to be at least that high.
         """
         start = FIRST_ENTRY_ID if name == "entry" else 1
         if floor and name not in self._floored:

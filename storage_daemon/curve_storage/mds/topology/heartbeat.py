@@ -2,6 +2,11 @@
 
 Orders are level-triggered. They are derived only from the records and the reports, and are repeated in every reply
 until a report shows that they have taken effect.
+
+A heartbeat normally lists only the replicas that have changed. A *full* one lists all, and only after that can the MDS
+tell that a replica is missing. In this module, an *epoch* is that of a copyset's configuration, which starts at 1 and
+increases with every completed membership change. An *operation* is a change that a scheduler has started. A new copyset
+is *established* once all its initial members have reported their replicas.
 """
 
 from __future__ import annotations
@@ -79,13 +84,15 @@ class HeartbeatResult:
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
     """Return whether the membership that a copyset's leader reports should replace the one stored in etcd.
 
-    A leader reports a membership before it is committed. The end of a joint configuration is reached again under any
-    later leader, but the removal of learners is not if that log entry was lost, so the record may have to go back by
-    one epoch. A departing member may be needed for an election until the change has finished, so it stays in the
-    record, and cannot be retired, until then.
+    A higher epoch normally wins. There are two exceptions, because a leader reports a membership as soon as it is in
+    its log, before it is committed.
     """
+    # The change has reached its last configuration, but has not finished. A departing member may still be needed for an
+    # election, so it stays in the record, which keeps it from being retired.
     if report.change is ChangeState.RUNNING and report.epoch == record.epoch + 1 and not report.learners:
         return False
+    # The record goes back by one epoch if it shows a removal of learners whose log entry was then lost. A change of the
+    # voters needs no such rule, because any later leader completes it.
     undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
     return report.epoch > record.epoch or undone
 
@@ -150,8 +157,9 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._topology.record_disk_failure(chunkserver, beat)
-        # A disk that has deleted the replicas of its abandoned pool has shown that it works. After a restore of the
-        # metadata, it may already have those of a later pool.
+        # `may_return` marks a disk that was retired only because its local pool was abandoned while it was down. Once
+        # it has deleted the replicas of that pool, it has shown that it works. It need not be empty: after a restore of
+        # the metadata, it may already have the replicas of a later pool.
         if record.may_return and full and beat.disk is not DiskState.ERROR:
             pools = (*context.tables.pools.values(), *context.tables.deleted_pools.values())
             if {pool.id for pool in pools if pool.deleting}.isdisjoint(key[0] for key, _ in replicas):
@@ -183,6 +191,7 @@ class HeartbeatHandler:
         A different membership with the same epoch is a change in progress, and is ignored. A new copyset is marked as
         established once all of its members have reported their replicas.
         """
+        # Most heartbeats change nothing, and need not wait for the lock. The others are examined again under it.
         if not any(self._updated_record(chunkserver, key) for key in keys):
             return
         async with self._context.topology_lock:
@@ -218,6 +227,8 @@ class HeartbeatHandler:
         if state.reconciled_versions != versions:
             for key in sorted(assigned - reported.keys()):
                 record = context.tables.copysets[key]
+                # Only a new copyset is created with its initial voters. A replica that is missing later has lost its
+                # data and its votes, and must be rebuilt by a membership change.
                 if not record.established and not self._may_exist(key):
                     reply.orders.append(Order(OrderKind.CREATE, key, record.epoch, members=record.members))
             for key in reported.keys() - assigned:
@@ -245,6 +256,7 @@ class HeartbeatHandler:
             return False
         early = context.clock.monotonic() - context.monitor.started < context.config.heartbeat.grace
         holders = context.monitor.holders.get(key, ())
+        # Either the reports have not all arrived yet, or one shows that the membership has changed since the start.
         return early or any(context.monitor.servers[each].replicas[key].epoch > 1 for each in holders)
 
     @staticmethod

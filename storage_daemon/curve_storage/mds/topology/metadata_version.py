@@ -17,6 +17,9 @@ even if all their disks are down.
 Once most chunkservers have worked with this metadata for `heartbeat.offline_after` seconds, any other history is
 abandoned (*settled*): the stamp jumps past it, and chunkservers that return with a mark from it are accepted again. A
 restore (`mds.restore`) does the same after it has recovered the missing metadata from the chunkservers.
+
+A *witness* is a chunkserver that has presented a matching mark in this term. The *grace period* is the time that a new
+leader gives the chunkservers to report (`heartbeat.grace`).
 """
 
 from __future__ import annotations
@@ -106,6 +109,9 @@ def _from_bitmap(bitmap: bytes) -> set[int]:
 
 def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
     """Return whether a chunkserver has seen a metadata version that etcd lacks, which means that etcd lost changes.
+
+    For example, with the terms (A, 1) and (B, 10) and a `newest` of 12, term A has issued 1 to 9, and term B 10 to 12.
+    The marks (A, 9) and (B, 12) fit. (A, 10), (B, 13) and any mark of a term C do not.
 
     Args:
         terms: The (ID, first version number) of at most `KEPT_TERMS` leadership terms, oldest first.
@@ -276,6 +282,8 @@ class MetadataVersionGuard:
         newest = self._context.tables.counters.get(STAMP, 0)
         if mark.term and mark.cluster == cluster.cluster_id:
             self.latest = max(self.latest, mark.stamp)
+            # During a restore, newer marks are expected. They tell the restore which chunkservers and pools to wait
+            # for.
             if self._context.tables.restore is not None:
                 self._remember_topology(mark)
             elif is_from_lost_history(cluster.terms, newest, mark, cluster.settled):
@@ -309,6 +317,7 @@ class MetadataVersionGuard:
         elif self.is_superseded_by_restore(mark):
             self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
+        # A disk with a version up to `settled` is from a history that has been given up, and proves nothing new.
         elif not 0 < mark.stamp <= mine.settled:
             self._saw_unknown_disks = True
             self._refuse(
@@ -330,6 +339,7 @@ class MetadataVersionGuard:
         """
         context = self._context
         assert context.tables.cluster is not None
+        # `mine` is true once any disk of this cluster has made contact, whether the metadata lists it or not.
         while not ((mine := self._witnesses or self._saw_unknown_disks or self.latest) or self._foreign_clusters):
             if context.clock.monotonic() - context.monitor.started >= context.config.heartbeat.grace:
                 break

@@ -1,4 +1,9 @@
-"""Detect replica moves to a chunkserver that are not recorded yet. Such a chunkserver must not be retired."""
+"""Detect replica moves to a chunkserver that are not recorded yet. Such a chunkserver must not be retired.
+
+A copyset's record gets a new member only when the membership change has finished. A chunkserver that is empty according
+to the records may therefore already have a vote that the copyset needs, and retirement is permanent. A *full report* is
+a heartbeat that lists all replicas of its sender.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,11 @@ def is_move_target(context: MdsContext, chunkserver: int) -> bool:
 
 
 def _is_needed_for_election(context: MdsContext, chunkserver: int) -> bool:
-    """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote."""
+    """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote.
+
+    Without a leader, only the replicas' own reports show the new voters. One from before the recorded epoch is
+    outdated.
+    """
     monitor = context.monitor
     records = context.tables.copysets
     return any(

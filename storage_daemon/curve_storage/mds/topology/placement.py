@@ -102,6 +102,7 @@ def generate(
             if unused:
                 _load, _tie_breaker, zone = heapq.heappop(unused)
             else:
+                # There are fewer zones than replicas, so reuse one that still has a chunkserver to spare.
                 zone = min((z for z, group in members.items() if taken[z] < len(group)), key=rank)
             best = _choose(members[zone], chosen, load, partners, rng)
             chosen.append(best)
@@ -183,4 +184,5 @@ def plan(
                 where=where,
                 todo="Ask for more copysets or a smaller scatter width",
             )
+        # `copyset_count` assumes that no two chunkservers meet twice. If that was not enough, try a tenth more.
         total += max(1, total // 10)

@@ -153,6 +153,8 @@ async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
     """Retire the pool's chunkservers that are down or have failed, and hold no copyset of another pool."""
     tables = context.tables
     members = context.members_of_pool(pool)
+    # A disk that was not being drained may be used again if it returns (`may_return`). Its age counter (`kept_ms`) is
+    # reset, so that it is not refused even if it returns as an older copy; see `disk_rollback`.
     lost = [
         replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
         for record in tables.chunkservers.values()

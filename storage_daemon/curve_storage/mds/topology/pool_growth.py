@@ -5,6 +5,9 @@ with each other, and the old ones would have no copysets left once their data ha
 
 Each transaction stores some copysets together with the pool's new count. A pool is complete after any of them, and what
 is missing follows from the records alone, so another MDS simply continues.
+
+A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold. A *place*
+identifies a pool by its kind and name.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ _MAX_LOAD_FACTOR = 8
 _MAX_ADDED = 1024
 """The maximum number of copysets that are added to a pool in one run, which delays the next run of the schedulers."""
 _RANDOM_IDS = (1 << 20, 1 << 31)
+"""The range in which new copyset IDs start after a loss of metadata; see `_first_id`."""
 
 
 def copysets_per_server(config: MdsConfig, place: Place) -> int:
@@ -99,13 +103,15 @@ class PoolGrowth:
         if not self._pools.is_open(pool) or missing(len(ids)) <= 0:
             return 0
         nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
-        # Full disks count, but cannot take a replica.
+        # The `serving` disks determine how many copysets the pool should have. Only the `usable` ones among them, which
+        # are neither full nor overloaded, get the new replicas.
         serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
         load = Counter(tables.members_in.get(pool.id))
         max_load = _MAX_LOAD_FACTOR * per_server
         usable = [node for node in serving if node.writable and load[node.id] < max_load]
         if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
             return 0
+        # A new, empty local disk may really be the bare mount point of another one, and must not get data yet.
         if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
             return 0
         # Replicas would share one machine permanently if they were placed there while another is restarting.
@@ -113,7 +119,8 @@ class PoolGrowth:
         if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
             return 0
         candidates = as_candidates(usable, pool.replicas, pool.zones)
-        # If one zone has few disks, each of them is in a large part of the copysets.
+        # If one zone has few disks, each of them is in a large part of the copysets. Of n copysets, the disk with the
+        # largest share is in n * replicas * max(shares) / sum(shares). `limit` is the n at which that is `max_load`.
         shares = shares_of(serving, pool.replicas, pool.zones).values()
         limit = round(max_load * sum(shares) / (pool.replicas * max(shares)))
         count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)

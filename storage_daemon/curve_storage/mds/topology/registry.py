@@ -2,6 +2,10 @@
 
 All changes are made under the topology lock. A chunkserver is identified by the UUID and the secret in its disk's
 identity file, regardless of where it runs.
+
+The administrative state (`admin`) is READWRITE for a disk in use, PENDING while it is being drained, and then RETIRED.
+A *mark* is the newest version of the metadata that a disk has seen, by which outdated metadata is detected (see
+`metadata_version`). The *grace period* is the time that a new MDS leader gives the chunkservers to report.
 """
 
 from __future__ import annotations
@@ -124,6 +128,8 @@ class TopologyRegistry:
         check_chunkserver(self._context, registration.level, registration.address)
         async with self._context.topology_lock:
             known = self._context.tables.by_uuid.get(registration.uuid)
+            # An unknown disk without a secret is new. One with a secret has registered before, with another cluster or
+            # with metadata that has been lost. It keeps its ID if that loss is accepted, and is refused otherwise.
             if known is None:
                 if registration.secret:
                     self._version_guard.check_unknown_disk(registration.address, registration.mark)
@@ -134,9 +140,11 @@ class TopologyRegistry:
                         todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
                         "etcd data instead, do not erase the disk, and restore a metadata backup",
                     )
+                # etcd is empty although old disks are calling. A new disk would make it look like a new cluster.
                 if lost := self._version_guard.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
                 record = await self._register_new(registration)
+                # A disk that is new cannot confirm that the metadata is current. One that a restore has taken in can.
                 if not self._version_guard.is_superseded_by_restore(registration.mark):
                     self._version_guard.note_new_disk(record.id)
             else:
@@ -366,6 +374,7 @@ class TopologyRegistry:
                 raise NotFound(
                     "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve chunkserver list"
                 )
+            # Activating a disk that is already active is how an administrator forgives its failures or its rollback.
             has_history_to_clear = admin == READWRITE and (record.disk_failures or record.kept_ms)
             if record.admin == admin and not has_history_to_clear:
                 return

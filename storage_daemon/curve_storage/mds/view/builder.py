@@ -1,4 +1,8 @@
-"""Build the cluster view for the schedulers from the records and the chunkserver reports."""
+"""Build the cluster view for the schedulers from the records and the chunkserver reports.
+
+`tables` holds the records from etcd, and `monitor` what the heartbeats have reported. `view.model` defines the fields
+of the views. A *suspect* is a copyset that may be unhealthy, and only suspects are examined for repairs.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         zone=record.zone,
         server=record.machine,
         place=record.place,
+        # A new MDS leader presumes silent chunkservers to be online for a while, but gives them no work.
         online=online is OnlineState.ONLINE and state is not None,
         offline=online is OnlineState.OFFLINE or record.admin == RETIRED,
         draining=record.admin != READWRITE or disk is DiskState.ERROR,
@@ -140,6 +145,7 @@ def sort_by_urgency(
     def rank(key: CopysetKey) -> tuple[bool, int, int, bool]:
         members = tables.copysets[key].members
         replicas = tables.pools[key[0]].replicas
+        # `whole` means that nothing must be rebuilt yet. `absent` also counts members that are only briefly down.
         whole = key not in lost and len(present.intersection(members)) >= replicas
         absent = replicas - len(online.intersection(members)) + lost.get(key, 0)
         return whole, -absent, attempts.get(key, 0), failed.isdisjoint(members)

@@ -40,7 +40,15 @@ def shares(disks: Mapping[int, Disk], replicas: int, zones: int) -> dict[int, fl
 
 @lru_cache(maxsize=16)
 def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tuple[float, ...]]:
-    """Return the usable bytes, and the bytes on each disk when they are all in use."""
+    """Return the usable bytes, and the bytes on each disk when they are all in use.
+
+    The first estimate is the total capacity divided by `replicas`. That is too high if some disk, machine or zone would
+    have to hold more copies than it may. Such a one is counted as its permitted number of *copies* instead of by its
+    size, and the remaining copies must fit into the sizes of the others (`_solve`).
+
+    For example, three disks of 10, 10 and 40 TB with three replicas give a first estimate of 20 TB. The large disk can
+    hold only one copy, so the other two copies must fit into 20 TB, and the result is 10 TB.
+    """
     zone_sizes = Counter[str]()
     for disk in disks:
         zone_sizes[disk.zone] += disk.capacity
@@ -48,7 +56,8 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         return 0, ()
     # A disk whose machine is unknown counts as a machine of its own.
     machines = [(disk.zone, disk.machine or number) for number, disk in enumerate(disks)]
-    # The most copies of a byte that one machine and one zone may hold.
+    # The most copies of a byte that one machine and one zone may hold: what is left after each of the other machines,
+    # or each of the other required zones, has got one.
     per_machine = max(1, replicas - len(set(machines)) + 1)
     per_zone = replicas - zones + 1
     usable = zone_sizes.total() / replicas
@@ -74,6 +83,7 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         """Return the part of a machine's or zone's space that is used if it may hold `copies` copies."""
         return min(1.0, copies * usable / max(1.0, amount.at(usable)))
 
+    # A disk holds at most one copy. If its machine or zone is at its limit, all disks there are scaled down alike.
     return usable, tuple(
         min(disk.capacity, usable) * fraction(on_machine[machine], per_machine) * fraction(in_zone[disk.zone], per_zone)
         for disk, machine in zip(disks, machines, strict=True)
@@ -125,6 +135,7 @@ def check_provisioning(
     if requested <= remaining:
         return
     todo = "Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS"
+    # Mention the trash only if emptying it would be enough.
     if provisioned - protected + requested <= capacity * over_provisioning:
         todo += f". The trash of other tenants takes {format_size(protected)}; to empty it: curve volume purge"
     raise PoolFull(

@@ -85,6 +85,7 @@ def majority_offset(offsets: list[float], servers: int = 1) -> float:
     """
     if not offsets:
         return 0.0
+    # If a majority agrees on a time, the median is among them. `median_low` is an actual sample, not an average of two.
     middle = median_low(offsets)
     near = [offset for offset in offsets if abs(offset - middle) <= TOLERANCE]
     if abs(middle) <= TOLERANCE or 2 * len(near) <= max(servers, len(offsets)):

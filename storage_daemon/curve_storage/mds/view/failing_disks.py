@@ -42,6 +42,7 @@ def record_failure(
     if not at_ms or at_ms <= record.forgiven_ms or at_ms in record.disk_failures:
         return record
     recent = tuple(sorted(at for at in (*record.disk_failures, at_ms) if now_ms - at < _WITHIN_MS))
+    # Heartbeats keep repeating the last failure. One that is too old to be stored would otherwise seem new each time.
     if at_ms not in recent[-MAX_FAILURES:]:
         return record
     changed = msgspec.structs.replace(record, disk_failures=recent[-MAX_FAILURES:], disk_failure=message)
@@ -72,5 +73,6 @@ def _is_correlated(record: ChunkServerRecord, all_chunkservers: Iterable[ChunkSe
 
 def clear_failures(record: ChunkServerRecord) -> ChunkServerRecord:
     """Return the record without its failure history, after an administrator has declared the disk healthy."""
+    # The disk continues to report its last failure, so `forgiven_ms` keeps that from being recorded again.
     latest = max(record.disk_failures, default=record.forgiven_ms)
     return msgspec.structs.replace(record, disk_failures=(), disk_failure="", forgiven_ms=latest)

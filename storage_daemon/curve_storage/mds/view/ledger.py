@@ -5,6 +5,20 @@ records or the measured usage of its volume, or the account of one of its clones
 
 A deleted volume stays in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
 clones need it. A *tenant* is the namespace of a volume's PVC, or else its owner.
+
+What a volume is *charged* depends on its state:
+
+- A volume that is not deleted is charged its full size, because it may write all of it, and what it *holds*: the bytes
+  that it stores only for its snapshots.
+- A volume in the trash is charged what it stores. The part that purging would free is *reclaimable*.
+- A purged volume is charged only what snapshots and clones still need.
+
+The clone that reads the most from a deleted volume takes that volume's place. Those bytes are *inherited*: they count
+within the clone's size, and are not charged to the deleted volume as well. For example, a deleted volume stores 10 GiB
+for its snapshots, and its clones read 6 GiB and 4 GiB of that. It is then charged 4 GiB.
+
+The measurements are `VolumeUsage` objects. `stored` is all that a volume has on the disks, `unshared` is the part that
+no snapshot or clone includes, and `shared` is what it reads from other volumes.
 """
 
 from __future__ import annotations
@@ -173,6 +187,7 @@ class SpaceLedger:
                 if accounts[clone].tenant == source.tenant and not self._awaits_measurement(
                     self._tables.entries[clone]
                 ):
+                    # `inherited` and `kept` together are all that the deleted volume stores for others.
                     found[clone] = found.get(clone, accounts[clone].excess) + inherited + source.kept
         return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].pool == pool}
 
@@ -222,6 +237,11 @@ class SpaceLedger:
         return self._inheritance(self._shared(entry))
 
     def _inheritance(self, shared: dict[int, int]) -> int:
+        """Return the bytes that a new reader would inherit, given what it reads from each volume.
+
+        Only the largest reader of a deleted volume inherits, so a new one adds only what it reads beyond the present
+        one.
+        """
         return sum(
             max(0, size - self._inherited(volume))
             for volume, size in shared.items()
@@ -301,6 +321,7 @@ class SpaceLedger:
         shared = {}
         charged = reclaimable = limit = kept = excess = 0
         if snapshot_need is Need.TRASH:
+            # The data can be purged only together with the clones, so it is as recent as the last deletion among them.
             deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
         if entry.parent != TRASH_ID:
             # A volume in use is charged its whole size, and what its snapshots hold in addition.
@@ -309,8 +330,10 @@ class SpaceLedger:
             if snapshot_need is Need.TRASH:
                 reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
+                # Only purged clones refer to its snapshots, so what those hold is about to be freed.
                 charged = entry.size
             shared = self._shared(entry)
+            # The `min` leaves out held bytes that are reclaimable or about to be freed.
             excess = min(usage.stored, charged - reclaimable) - entry.size
         elif snapshot_need is Need.IN_USE:
             # The volume is deleted, but snapshots or clones that are in use still need a part of its data.
@@ -364,6 +387,7 @@ class SpaceLedger:
         found = Need.NONE
         for clone in self._clones_of(entry.id):
             account = self._accounts.get(clone.id)
+            # A clone without an account is new, and is presumed to be in use.
             if account is None or account.need is Need.IN_USE:
                 return Need.IN_USE
             if account.need is Need.TRASH:
@@ -380,11 +404,13 @@ class SpaceLedger:
 
     def _usage_or_estimate(self, entry: EntryRecord) -> VolumeUsage:
         """Return a volume's usage. Until it has been measured since its deletion, all its segments count as written."""
+        # A measurement is valid if the volume was neither deleted nor recovered since. -1 matches no volume.
         usage, deleted_ms = self._measured.get(entry.id, (VolumeUsage(), -1))
         if deleted_ms == entry.deleted_ms:
             return usage
         allocated = self._tables.allocated(entry.id)
         stored = allocated + usage.held
+        # The third field is `unshared`. If the volume has snapshots, they are presumed to include everything.
         return VolumeUsage(stored, allocated, 0 if entry.id in self._tables.snapshots else stored, usage.shared)
 
     def _estimate_shared(self, sources: Iterable[int], size: int) -> dict[int, int]:

@@ -4,6 +4,9 @@ These are plain data structures, so that scheduling decisions can be simulated.
 
 In this module and in the schedulers, a *node* is a chunkserver or metaserver (one disk), a *server* is its machine, a
 *group* is a copyset, and a *place* identifies a pool by its kind and name.
+
+A *stale holder* is a former member that has not deleted its replica yet, and a *learner* is a joining member that
+receives data but does not vote. A node's *load* is its number of copysets.
 """
 
 from __future__ import annotations
@@ -126,6 +129,8 @@ class CopysetView:
         learners: Chunkservers that are joining, or were joining when a membership change was interrupted.
         unreached: Members that should not lead, because a client cannot reach them, or they are halted or lagging.
         chunks: The number of chunks allocated to volumes, whether written or not.
+        replicas, zones: The numbers of replicas and of zones that its pool requires.
+        changing: Its leader reports a membership change in progress.
     """
 
     key: CopysetKey
@@ -346,7 +351,8 @@ class ClusterView:
         node = self.nodes[chunkserver_id]
         if node.capacity is None or self.has_free_space(chunkserver_id, size, 1):
             return False
-        # Estimate what its other replicas will take, from their chunks if those are known.
+        # Estimate what its other replicas will take. `size / chunks` is the bytes per chunk of this copyset, which is
+        # assumed for all of the disk's chunks. Without chunks, each replica is assumed to be as large as this one.
         held = (
             size * node.chunks // chunks + size * self.copying.get(chunkserver_id, 0)
             if chunks
@@ -364,8 +370,10 @@ class ClusterView:
         remaining_nodes = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in remaining_nodes}
         used_servers = {node.server for node in remaining_nodes if node.server}
-        # The copyset can reach its number of zones only if each of its missing replicas gets an unused zone.
+        # A new zone is required if at least as many zones as replicas are missing. With three replicas in two zones,
+        # for example, the third replica needs a new zone only if the two others share one.
         needs_new_zone = group.zones - len(used_zones) >= group.replicas - len(remaining_nodes)
+        # The size is only an estimate. The highest one lowers a target's rank, but only the lowest may rule it out.
         size = max((max(node.per_copyset, node.size_of(group)) for node in remaining_nodes), default=0)
         smallest_size = min((node.size_of(group) for node in remaining_nodes), default=0)
         failures = self.failed_attempts.get(group.key, {})
@@ -408,7 +416,8 @@ class ClusterView:
             if best is None or found < best:
                 best = found
             if not (found.server_used or group.learners or found.penalties or (found.zone_used and has_unused_zone)):
-                # No later chunkserver can rank higher.
+                # The targets are sorted by fullness, so a later one can win only by an earlier field of `TargetRank`.
+                # This one is already as good as possible in all of those, and there is no learner to prefer.
                 break
         if best is None:
             return 0

@@ -90,6 +90,10 @@ def evaluate(operation: Operation, report: LeaderReport) -> tuple[OperationDecis
     """Decide from a copyset leader's report whether an operation is done, has failed, is running or must be sent.
 
     The second value of the result is the reason for a failure.
+
+    The result is checked first, because it counts however it came about. A report gives only the state of the latest
+    membership change, and not which one that was. FAILED is therefore believed at once only if this operation has been
+    seen running, and otherwise after `MAX_REFUSALS` reports. This function keeps both counts in `operation`.
     """
     step = operation.step
     voters = set(report.voters)
@@ -174,6 +178,7 @@ class Operations:
             return operation, None
         if decision is OperationDecision.WAIT:
             progress = (report.term, report.change_progress)
+            # Copying a large replica can take any time, so the deadline moves while the new member is catching up.
             if report.change_progress and operation.step.target in report.learners and progress > operation.progress:
                 operation.progress = progress
                 operation.deadline = now + self.change_timeout

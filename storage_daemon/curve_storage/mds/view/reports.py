@@ -1,6 +1,11 @@
 """The reports that chunkservers have sent since this MDS became leader.
 
 They are kept only in memory; a new leader requests full reports. In this module `now` is always in monotonic seconds.
+
+A heartbeat normally lists only the replicas that have changed. A *full report* lists all, so only it can show that one
+is missing. A silent chunkserver is *unstable* after `unhealthy_after`, and *offline* after `offline_after`, when its
+replicas are rebuilt elsewhere. The *grace period* is the time that a new MDS leader gives the chunkservers to report. A
+replica is *halted* if it has received data from a newer version, and waits for its daemon to be upgraded.
 """
 
 from __future__ import annotations
@@ -220,6 +225,8 @@ class ClusterMonitor:
         elif state.halted:
             state.halted.discard(key)
         known = self.leaders.get(key)
+        # A follower's report says nothing about a known leader, unless it comes from that leader, which has stepped
+        # down.
         if replica.leader:
             if known is None or replica.term >= known.term:
                 self._record_leader(chunkserver, key, replica)

@@ -2,6 +2,9 @@
 
 Each tenant is guaranteed a *share* of the trash, which the requests of other tenants cannot purge. The amounts come
 from the `ledger`.
+
+A *tenant* is the namespace of a volume's PVC, or else its owner. A volume's *reclaimable* bytes are freed only if the
+deleted clones that need its data are purged with it. These form its *group*, and may belong to other tenants.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ def choose_to_purge(
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
         account = accounts[volume]
         others = sorted(losers[volume] - {tenant})
+        # The tenant that needs the space gets no protection. One other with room in its share suffices.
         if with_room := [each for each in others if protected[each] + account.reclaimable <= share]:
             protected[with_room[0]] += account.reclaimable
         else:

@@ -12,6 +12,11 @@ If the MDS crashes in between, the next attach, open or segment allocation compl
 Two machines can have the same node name, for example a cloned VM, or a replaced node that is still running. A machine
 therefore sends its own ID when it opens a volume for writing. If the ID differs from that of the previous writer, the
 volume gets a new epoch and is fenced in the same way. The new machine may keep presenting the epoch of its attachment.
+
+The *holder* is the node or component to which a volume is attached. The *epoch* is a number in every access token, and
+a copyset rejects tokens with an older one than it has committed. Within an epoch, the *generation* increases each time
+the volume is opened for writing, so 0 means that the epoch has had no writer. A *host* is the ID of a machine.
+`EntryRecord.hosts` lists those that have written during this attachment, with the current writer last.
 """
 
 from __future__ import annotations
@@ -235,8 +240,8 @@ class Attachments:
             if holder is None:
                 standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
             self._context.on_event("volume_released", {"volume": entry.id, **_log_fields(entry.holder)})
-            # The holder knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
-            # attachment starts a new one.
+            # The holder knows the epoch and may still open the volume for writing with it. A generation other than 0
+            # marks the epoch as used, so that the next attachment starts a new one. A read-only holder needs no mark.
             generation = entry.generation or int(not entry.read_only_attach)
             return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
 
@@ -316,6 +321,7 @@ class Attachments:
             check_node(entry, node)
             where = self._context.tables.path(entry)
             self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
+            # Only the replication may open a standby volume, and it presents the epoch of its attachment.
             if not epoch:
                 standby.check_not_held(entry.holder, "open", where)
             if write and entry.read_only_attach:
@@ -347,6 +353,10 @@ class Attachments:
 
         This is normally `epoch` itself. It is the volume's current epoch if the client sent none, or if the epoch of
         its attachment ended only because of a machine change or a restore.
+
+        For example, a volume is attached at epoch 5, and machine A writes to it. Machine B has the same node name and
+        opens it, which starts epoch 6 and sets `attach_epoch` to 5. B may go on presenting 5. A is refused if it does,
+        because it is now one of the earlier `hosts`.
 
         Raises:
             Fenced: Another machine with the same node name has taken the volume over from this one.

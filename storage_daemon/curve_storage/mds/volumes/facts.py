@@ -10,6 +10,10 @@ MDS could have crashed, and a restore continues from there.
 
 The data of an encrypted volume is useless without its key, so that must outlast the homes. Every copyset gets the key
 record before its first chunk of the volume, and again in a rotation; see `mds.key_rotation`.
+
+A *cut* is the message that tells the copysets a volume's list of snapshots. A *key record* is its data key, wrapped
+with a master key. A restore has *skipped* copysets if it has continued without some that did not answer. Until an
+administrator resolves that, they may have newer facts than the MDS knows.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ VERSION = "facts"
 INTERVAL_SECONDS = 1.0
 COPIES = 2
 _MAX_HOMES = 8
+"""The number of homes from which a volume gets no further ones, even if none of them answers."""
 _CANDIDATES = 64
 """The maximum number of copysets that are examined when choosing where to store a copy of a volume's records."""
 _TIMEOUT_SECONDS = 1.0
@@ -119,6 +124,7 @@ class FactRecorder:
         deadline = clock.monotonic() + timeout
         silent = set[CopysetKey]()
         for _ in range(math.ceil(timeout / _RETRY_SECONDS)):
+            # An attempt gets half of the remaining time, which leaves some to try other copysets.
             if await self._attempt(volume, max(_TIMEOUT_SECONDS, (deadline - clock.monotonic()) / 2), silent):
                 return
             if clock.monotonic() >= deadline or self._has_lost_all_disks(volume):
@@ -179,7 +185,7 @@ class FactRecorder:
             chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
         async for volumes in batches(chosen, _CONCURRENT_VOLUMES):
             await gather_all([self._catch_up(volume) for volume in volumes])
-        # A volume without an entry may then be one that only the skipped copysets know.
+        # After a restore has skipped copysets, a volume without an entry may be one that only those know.
         if self._removed and not restore_findings.has_skipped(tables):
             async for volumes in batches(sorted(self._removed), _CONCURRENT_VOLUMES):
                 await gather_all([self._finish_removal(volume) for volume in volumes])
@@ -214,6 +220,7 @@ class FactRecorder:
             digest = digest_of(facts)
             homes = tuple(key for key in home.copysets if key in tables.copysets)
             recorded_digest = self._recorded.get(volume, home.digest if trust_etcd else b"")
+            # Unchanged facts are sent again if a home has been deleted with its pool.
             if homes == home.copysets and digest == recorded_digest:
                 return True
             if not (targets := self._choose(entry, homes, silent)):
@@ -226,6 +233,7 @@ class FactRecorder:
             if homes != home.copysets:
                 home = replace(home, copysets=homes, digest=b"")
                 await context.state.commit(home)
+            # Versions start from the wall time in microseconds, so that they exceed those of metadata that was lost.
             version = await context.state.reserve(VERSION, floor=context.next_epoch(0) * 1_000_000)
             answers = await gather_all([self._send(key, volume, version, facts, timeout) for key in targets])
             silent.update(key for key, answered in zip(targets, answers, strict=True) if not answered)
@@ -249,13 +257,16 @@ class FactRecorder:
         """Return the copysets to send to: the homes that are available, or new ones that share the fewest disks."""
         tables = self._tables
         chosen = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
-        # A skipped home may have the newest facts. New ones would supersede them, and the snapshots in them.
+        # A skipped home may have the newest facts. New ones would supersede them, and the snapshots in them. Facts are
+        # therefore sent only if the volume has its full number of homes, and all of them are available.
         if entry.id in tables.homes and restore_findings.has_skipped(tables):
             is_complete = len(homes) >= max(COPIES, len(tables.homes[entry.id].copysets))
             return chosen if is_complete and all(map(self._is_available, homes)) else []
+        # Homes are added only while the volume has too few, or if none of them answers.
         if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
             return chosen
         keys = list(tables.pool_copysets.get(self._pools.require_pool(entry.pool).id, ()))
+        # Only a window of a large pool is examined. In a small one, the volume's ID spreads the homes evenly.
         start = self._context.rng.randrange(len(keys)) if len(keys) > _CANDIDATES else entry.id
         examined = (keys[(start + step) % len(keys)] for step in range(min(len(keys), _CANDIDATES)))
         candidates = [key for key in examined if key not in homes and self._is_available(key)]

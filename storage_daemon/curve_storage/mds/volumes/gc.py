@@ -3,6 +3,10 @@
 Volumes are purged from the trash after the retention time, or earlier if their space is needed. A volume keeps its
 segment records until every copyset has confirmed that the chunks are gone. Every step is idempotent.
 A volume is not removed while it has snapshots, or while another volume shares its data.
+
+To *purge* a volume is to mark it as DELETING, after which it cannot be recovered. To *remove* it is to delete its
+chunks and records. An *early* purge is one before the retention time; `PoolSpace.early_purges` lists those that are
+due.
 """
 
 from __future__ import annotations
@@ -55,12 +59,14 @@ class VolumeGarbageCollector:
         self._space = space
         self._caller = caller
         self._namespace = namespace
+        # Lets the deletion requests go out one at a time, with pauses for the event loop in between.
         self._turnstile = Turnstile()
         # The error that blocks each pending removal, by volume ID.
         self.blocked: dict[int, str] = {}
 
     async def run_once(self) -> int:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
+        # A clock that is far ahead would purge the whole trash, so the time must have been checked against the others.
         if self._context.is_time_trusted() and not self._context.clock.disputed:
             await self._namespace.purge(int(self._context.config.trash_retention * 1000))
         await self._finish_early_purges()

@@ -3,6 +3,9 @@
 Such a volume is created with `EntryRecord.pending_restore`. A segment in which the backup has data is allocated as soon
 as anybody asks for it, with all blocks unrestored (see `wire.restores`), so no client ever takes it for zeros. The
 record also lets the snapshotclone service resume a restore whose task was lost with etcd.
+
+An *unrestored* block cannot be read: the chunkserver returns an error, on which the client has the block fetched from
+the backup and reads again. This is unrelated to a restore of the metadata.
 """
 
 from __future__ import annotations

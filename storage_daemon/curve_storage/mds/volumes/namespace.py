@@ -2,6 +2,10 @@
 
 Every operation is idempotent. A change takes the volume's lock and then the locks of the affected directories, checks
 its preconditions again, and commits a single transaction.
+
+An *entry* is the record of a volume or directory. A deleted volume is in the *trash*, a special directory, and
+remembers its `original_path`. *Purging* gives it the status DELETING. It then cannot be recovered, but stays in the
+trash until `volumes.gc` has removed it.
 """
 
 from __future__ import annotations
@@ -138,6 +142,7 @@ class Namespace:
         stack: list[tuple[list[str], EntryRecord]] = [(base, directory)]
         while stack:
             names, entry = stack.pop()
+            # Lists of names compare in the order of this traversal, so this skips what earlier pages have returned.
             if entry is not directory and names > after:
                 if limit and len(result) == limit:
                     return result, True
@@ -168,6 +173,7 @@ class Namespace:
         names = paths.split_new(path)
         pool = pool or DEFAULT_POOL
         paths.check_size(size, self._context.config, where=path)
+        # This call only validates the label that limits the space of snapshots.
         snapshot_space.select_label(labels or {})
         properties.check_level(self._context.tables.level, path)
         check_pool_suits(pool, labels or {}, path)
@@ -403,6 +409,7 @@ class Namespace:
             names = paths.split(path)
             in_trash = self.lookup(names) if names[:1] == [paths.TRASH_NAME] else None
             candidates = [in_trash] if in_trash is not None else self._deleted_from(path)
+            # The last one is chosen: the most recently deleted of those that are not purged yet.
             candidates.sort(key=lambda e: (e.status != DELETING, e.deleted_ms))
             if not candidates:
                 live = self.lookup(names)
@@ -441,6 +448,8 @@ class Namespace:
             self._check_target_free(parent, names[-1], target)
             account = self._space.ledger.account(entry.id)
             assert account is not None
+            # In the trash, the volume is charged only what it stores. It will now be charged its full size and what its
+            # snapshots hold. Of that, `inherited` is what it shares with deleted sources, which is charged already.
             growth = max(0, entry.size + account.held - account.charged)
             inherited = self._space.ledger.inheritance_on_recovery(entry)
             with self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id):
@@ -537,6 +546,7 @@ class Namespace:
         async with self._context.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
+            # This call only validates the label that limits the space of snapshots.
             snapshot_space.select_label(merged)
             corrected = entry.properties.with_parameters(properties or {})
             if corrected != entry.properties:

@@ -40,6 +40,7 @@ class NodeLiveness:
         self._last_seen: dict[str, float] = {}
 
     def start(self) -> None:
+        """Count the silence of every node from now. Calling `holdings` starts the timers."""
         self._last_seen.clear()
         self.holdings()
 

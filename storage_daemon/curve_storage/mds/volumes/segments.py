@@ -1,4 +1,9 @@
-"""Look up the segments of volumes, and allocate them on first write."""
+"""Look up the segments of volumes, and allocate them on first write.
+
+A segment's *index* is its position in the volume, in GiB. A restore of the metadata has *skipped* copysets if it has
+continued without some that did not answer. Those may hold segments that the records lack, so "not allocated", which a
+client reads as zeros, cannot be answered until an administrator has resolved that.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +102,10 @@ class Segments:
             return await self.add(entry, index, timeout)
 
     async def add(self, entry: EntryRecord, index: int, timeout: float, *, unrestored: bool = False) -> SegmentRecord:
-        """Allocate a segment that the volume lacks. The caller must hold the volume's lock."""
+        """Allocate a segment that the volume lacks. The caller must hold the volume's lock.
+
+        With `unrestored`, its blocks cannot be read until they are written or filled from a backup.
+        """
         volume = entry.id
         limit = min(timeout, self._context.config.fence_timeout)
         entry = await self._attachments.fence(entry, timeout)
@@ -107,6 +115,8 @@ class Segments:
             # client can write to it from then on.
             await self._fence_new(entry, sorted(set(copysets)), timeout)
             await self._facts.send_key(entry, sorted(set(copysets)), limit)
+            # Only a clone or a volume that has had a snapshot has a snapshot number, and a list of snapshots (its cut)
+            # to send. Its facts, the copy of its records in the copysets, must never be older than a cut.
             if entry.sn:
                 await self._facts.record(volume, limit)
                 await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
@@ -152,6 +162,7 @@ class Segments:
 
         Otherwise a previous writer that learned of the new segment could write to them.
         """
+        # Epoch 1 is the first, so there is no previous writer.
         if entry.epoch <= 1:
             return
         known = self._context.tables.segments_of(entry.id).copysets()

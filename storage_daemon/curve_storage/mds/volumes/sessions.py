@@ -4,6 +4,9 @@ Sessions are stored in etcd, so that they survive a leader change; only their de
 encodes the access mode, the epoch and the generation (`w.<epoch>.<generation>.<random>`). An expired session, for
 example of a client that was paused for longer than the TTL, can therefore be renewed as long as no newer writer has
 opened the volume.
+
+The *epoch* increases when the volume passes to another node or machine, and ends all earlier sessions. The *generation*
+increases within an epoch each time the volume is opened for writing, and ends only the sessions of earlier writers.
 """
 
 from __future__ import annotations

@@ -64,6 +64,7 @@ def without_attachment(entry: EntryRecord, node: str, epoch: int) -> EntryRecord
 def with_fenced_node(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
     """Replace a lost node's attachment with a new one, so that its device can neither read nor acquire the volume."""
     present = entry.shared[node]
+    # The node has not used this attachment, so there is nothing to fence. This also makes a repeated call harmless.
     if not present.opened:
         return entry
     entry = without_attachment(entry, node, epoch)
