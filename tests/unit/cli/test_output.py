@@ -14,7 +14,7 @@ from rich.console import Group
 from curve_storage import errors
 from curve_storage.cli import exits
 from curve_storage.cli import main as cli
-from curve_storage.cli.commands.volume import parse_labels
+from curve_storage.cli.commands.volume import parse_labels, parse_properties
 from curve_storage.cli.connect import find_host_socket, volume_ref
 from curve_storage.cli.output import (
     Column,
@@ -190,3 +190,9 @@ def test_piped_table_is_never_truncated(capsys: pytest.CaptureFixture[str]) -> N
     show_rows([row], columns, Format.TABLE, empty="")
     print_trimmed(console(), Group(table([row], columns)))
     assert capsys.readouterr().out.split() == ["ID", "STATE", "MESSAGE", *row.values()] * 2
+
+
+def test_conflicting_values_of_a_property_are_refused() -> None:
+    assert parse_properties(["sectorSize=512", "sectorSize=512"]) == {"sectorSize": "512"}
+    with pytest.raises(errors.InvalidArgument, match="given as both '512' and '4096'"):
+        parse_properties(["sectorSize=512", "sectorSize=4096"])

@@ -131,10 +131,13 @@ def parse_labels(labels: list[str]) -> dict[str, str]:
 
 def parse_properties(arguments: list[str]) -> dict[str, str]:
     """Parse NAME=VALUE arguments into a dict. Raise InvalidArgument unless each is a valid property of volumes."""
-    parameters = {}
+    parameters: dict[str, str] = {}
     for argument in arguments:
         name, _, value = argument.partition("=")
-        parameters[name] = value
+        if parameters.setdefault(name, value) != value:
+            raise InvalidArgument(
+                f"the property {name!r} is given as both {parameters[name]!r} and {value!r}", todo="Give it only once"
+            )
     volume_properties.parse(parameters)
     return parameters
 
@@ -164,9 +167,8 @@ def create(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Create a thin-provisioned volume. Disk space is allocated when it is first written."""
-    parameters = parse_properties(properties or [])
-    if sector is not None:
-        parameters["sectorSize"] = str(sector)
+    sector_property = [] if sector is None else [f"sectorSize={sector}"]
+    parameters = parse_properties([*(properties or []), *sector_property])
     request = mds_pb2.CreateVolumeRequest(
         path=path,
         size=parse_size(size),
