@@ -45,6 +45,7 @@ class WatchCache(Generic[K, S]):
     Args:
         summarize: Returns what the caller needs of an object, or None if the object is of no interest.
         on_change: Is called after each list, and whenever a summary has been added, changed or removed.
+        on_summary: Is called with each summary of a list, and with each one that a watch adds, changes or removes.
         labels: A label selector.
     """
 
@@ -53,8 +54,9 @@ class WatchCache(Generic[K, S]):
         kube: KubeClient,
         kind: type[K],
         summarize: Callable[[K], S | None],
-        on_change: Callable[[], None],
+        on_change: Callable[[], None] = lambda: None,
         *,
+        on_summary: Callable[[S], None] = lambda _: None,
         namespace: str = "",
         labels: Selector = EVERYTHING,
         watch_seconds: int = WATCH_SECONDS,
@@ -63,6 +65,7 @@ class WatchCache(Generic[K, S]):
         self._kind = kind
         self._summarize = summarize
         self._on_change = on_change
+        self._on_summary = on_summary
         self._namespace = namespace
         self._labels = labels
         self._watch_seconds = watch_seconds
@@ -83,7 +86,7 @@ class WatchCache(Generic[K, S]):
         await repeat(
             "watch cache",
             self._sync,
-            subject=self._kind.resource.plural,
+            subject=f"{self._namespace}/{self._kind.resource.plural}".removeprefix("/"),
             interval=_RECONNECT_SECONDS,
             retry=Backoff(RETRY_SECONDS, RETRY_SECONDS),
             log=log,
@@ -113,6 +116,8 @@ class WatchCache(Generic[K, S]):
                 self._store(contents, decode_and_warn(self._kind, bytes(body)))
         self._contents = contents
         self._on_change()
+        for summary in contents.summaries.values():
+            self._on_summary(summary)
         return contents
 
     async def _watch(self, contents: _Contents[S]) -> None:
@@ -129,8 +134,11 @@ class WatchCache(Generic[K, S]):
             elif event.type != "BOOKMARK":
                 self._store(contents, event.object)
             contents.version = event.object.metadata.resource_version or contents.version
-            if contents.summaries.get(uid) != before:
+            after = contents.summaries.get(uid)
+            if after != before:
                 self._on_change()
+                if (summary := before if after is None else after) is not None:
+                    self._on_summary(summary)
 
     def _store(self, contents: _Contents[S], item: K) -> None:
         """Update the summary of an object. One that cannot be read keeps its last summary, and affects no others."""

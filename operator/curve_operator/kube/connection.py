@@ -15,11 +15,11 @@ A busy API server queues large lists, and waits 10 s for an admission webhook th
 """
 
 
-def connect() -> KubeClient:
+def connect(*, count_requests: bool = True) -> KubeClient:
     """Return a client with the pod's service account, or else with the user's kubeconfig. Use it with `async with`.
 
     Raises:
         ConfigError: There are no usable credentials.
     """
     connection = DirectConnection(credentials.in_cluster_or_kubeconfig(), user_agent=names.FIELD_MANAGER)
-    return KubeClient(connection, slow_timeout=SLOW_TIMEOUT, on_request=API_REQUESTS.inc)
+    return KubeClient(connection, slow_timeout=SLOW_TIMEOUT, on_request=API_REQUESTS.inc if count_requests else None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import kopf
@@ -19,7 +19,7 @@ from curve_operator.kube.connection import connect
 from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope
-from curve_operator.runtime import watches
+from curve_operator.runtime import owned_watches, watches
 from curve_operator.runtime.ownership import Ownership
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.clock import SystemClock
@@ -109,10 +109,7 @@ class OperatorProcess:
             "lease": asyncio.create_task(lease.keep_renewing()),
             "watch": asyncio.create_task(
                 kopf.operator(
-                    registry=watches.registry(
-                        lambda kind, namespace, name: workers[kind].wake(namespace, name),
-                        lambda kind, namespace, name: workers[kind].wake_if_known(namespace, name),
-                    ),
+                    registry=watches.registry(lambda kind, namespace, name: workers[kind].wake(namespace, name)),
                     settings=watches.settings(),
                     standalone=True,
                     clusterwide=not self.namespaces,
@@ -121,6 +118,7 @@ class OperatorProcess:
                     identity=None,
                 )
             ),
+            "owned": asyncio.create_task(_watch_owned(watched, workers)),
             "certificates": asyncio.create_task(node_certificates.serve(kube, watched)),
             "stop": asyncio.create_task(stop.wait()),
         }
@@ -150,6 +148,14 @@ class OperatorProcess:
             await asyncio.gather(*tasks.values(), return_exceptions=True)
             for reconciler in reconcilers.values():
                 await reconciler.close()
+
+
+async def _watch_owned(namespaces: Sequence[str], workers: Mapping[str, WorkQueue]) -> None:
+    """Watch owned objects with a client of their own, so that its requests do not count as those of reconciles."""
+    async with connect(count_requests=False) as kube:
+        await owned_watches.serve(
+            kube, namespaces, lambda kind, namespace, name: workers[kind].wake_if_known(namespace, name)
+        )
 
 
 async def _wait_for_first(*tasks: asyncio.Task[object]) -> None:

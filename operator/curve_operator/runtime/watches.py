@@ -1,4 +1,4 @@
-"""Watch resources with kopf. Every event of a resource, or of an object it owns, only wakes that resource's worker.
+"""Watch CurveClusters and CurveFilesystems with kopf. Every event of a resource only wakes that resource's worker.
 
 kopf's low-level event handlers are used on purpose. They store no progress, diff base or finalizer on the objects, so
 there is no second source of state. After a restart kopf lists all objects, which wakes every worker.
@@ -6,7 +6,6 @@ there is no second source of state. After a restart kopf lists all objects, whic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from typing import Any
 
 import kopf
@@ -18,11 +17,7 @@ from curve_operator.api import kinds
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.metrics import WATCH_EVENTS
-
-Wake = Callable[[str, str, str], None]
-"""A callback that takes the kind, namespace and name of a resource to reconcile."""
-
-OWNED = (("apps", "v1", "statefulsets"), ("apps", "v1", "deployments"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
+from curve_operator.runtime.owned_watches import Wake
 
 
 class FilesystemEventFilter:
@@ -45,12 +40,8 @@ class FilesystemEventFilter:
         return deleted or now != before
 
 
-def registry(wake: Wake, wake_owner: Wake) -> kopf.OperatorRegistry:
-    """Return a kopf registry whose handlers call `wake` for the affected resources.
-
-    They call `wake_owner` for the resource that an object's labels name. Anyone can set those labels, so that resource
-    need not exist.
-    """
+def registry(wake: Wake) -> kopf.OperatorRegistry:
+    """Return a kopf registry whose handlers call `wake` for the affected resources."""
     found = kopf.OperatorRegistry()
     needs_reconcile = FilesystemEventFilter()
 
@@ -70,19 +61,6 @@ def registry(wake: Wake, wake_owner: Wake) -> kopf.OperatorRegistry:
             if resource.cluster_name:
                 wake(names.KIND, resource.namespace, resource.cluster_name)
 
-    ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
-    for group, version, plural in OWNED:
-
-        @kopf.on.event(group, version, plural, registry=found, id=f"owned-{plural}", labels=ours)
-        async def owned(namespace: str | None, labels: Mapping[str, str], plural: str = plural, **_: Any) -> None:
-            WATCH_EVENTS.labels(plural).inc()
-            application = labels.get(names.LABEL_NAME)
-            instance = labels.get(names.LABEL_INSTANCE)
-            if namespace and instance and application == names.APPLICATION:
-                wake_owner(names.KIND, namespace, instance)
-            elif namespace and instance and application == names.STORE_APPLICATION:
-                wake_owner(names.FILESYSTEM_KIND, namespace, names.parse_added_store(instance)[0])
-
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:
         return kopf.login_with_service_account(settings=settings) or kopf.login_with_kubeconfig(settings=settings)
@@ -101,7 +79,4 @@ def settings() -> kopf.OperatorSettings:
     found.watching.server_timeout = 300
     found.watching.client_timeout = 330
     found.watching.connect_timeout = 10
-    # Filter on the server. A handler's label filter applies only after the API server has sent every Secret.
-    for owned in OWNED:
-        found.watching.label_selectors[owned] = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
     return found

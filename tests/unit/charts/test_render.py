@@ -92,14 +92,16 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
     from curve_operator.api import kinds as resources
     from curve_operator.controllers.cluster.observe import KINDS
     from curve_operator.controllers.filesystem.observe import KINDS as STORE_KINDS
-    from curve_operator.runtime.watches import OWNED
+    from curve_operator.runtime.owned_watches import OWNED
 
     for kind in (*KINDS, *STORE_KINDS):
         group = kind.resource.api_version.rpartition("/")[0]
         for verb in ("list", "create", "patch", "delete"):
             assert allowed(group, kind.resource.plural, verb), (kind, verb)
-    for group, _, plural in OWNED:
-        assert allowed(group, plural, "watch"), plural
+    for kind in OWNED:
+        group = kind.resource.api_version.rpartition("/")[0]
+        for verb in ("list", "watch"):
+            assert allowed(group, kind.resource.plural, verb), (kind, verb)
     for verb in ("get", "create", "update"):
         assert allowed("coordination.k8s.io", "leases", verb)
     (own,) = [
