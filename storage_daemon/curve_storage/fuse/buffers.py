@@ -7,6 +7,10 @@ is reused once all of its leases are released.
 Nothing is allocated during I/O, because the kernel may be writing to the block device in order to free memory. All
 pages are also faulted in at the start. If the kernel hit a page fault while copying a request, and the process were out
 of memory or being killed, it would fail the request instead of keeping it for the next process.
+
+A *slab* is one large buffer, and a *lease* is the part of it that holds the payload of one unfinished write. Other
+requests are copied out at once and need no lease. For example, with a `request_size` of 1 MiB, a slab has 2 MiB, and
+takes writes of 4 KiB until less than 1 MiB is left. The pool then continues in a free slab.
 """
 
 from __future__ import annotations

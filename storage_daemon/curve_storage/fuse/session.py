@@ -14,6 +14,9 @@ Start reading at `_read_requests`. A read or write takes the *fast path* if the 
 completes through a callback. Every other request runs as a coroutine. Two terms concern old kernels only: a request
 is *kept* while this process holds a copy of it, and *inherited* if it came from the previous process's copies. On any
 kernel, a request is *withheld* if it is deliberately left unanswered for the next process.
+
+A coroutine runs *eagerly* if it starts at once and gets a task only when it has to wait. A write's payload stays in the
+buffer into which it was read, which is *leased* until the write ends, and reading pauses while no buffer is free.
 """
 
 from __future__ import annotations
@@ -156,7 +159,8 @@ class FuseSession:
         self._is_inherited = False
         self._ops = ops
         self._handlers = {**HANDLERS, **ops.handlers}
-        # The opcodes of the requests that are not answered, or dropped, as soon as they are read.
+        # The opcodes of the requests that can remain in progress, and so must be kept. All others are answered or
+        # dropped as soon as they are read.
         self._answered_later = {_READ, _WRITE, *self._handlers}
         self._now = clock.monotonic
         self._on_negotiated = on_negotiated
@@ -167,7 +171,7 @@ class FuseSession:
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
         self._inflight: dict[int, _RunningRequest] = {}
-        """The requests in progress, by ID."""
+        """The requests in progress, by ID, with the oldest first."""
         self._run_eagerly = ops.run_eagerly
         # How often reading has paused for lack of buffers. It tells `_grow_if_starved` whether the pause is the same.
         self._pauses = 0
@@ -306,6 +310,7 @@ class FuseSession:
         return self._seen_new_request and not self._pending_resent
 
     def _invalidate(self, inode: int, offset: int) -> None:
+        """Invalidate an inode's attributes, and its pages from `offset` on. A negative offset leaves all pages."""
         body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, 0)
         head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_INODE, 0)
         try:
@@ -450,7 +455,7 @@ class FuseSession:
         """Remember the request that was read last. A write's payload needs no copy, because its buffer is leased."""
         rest = space[: max(0, length - len(self._header))]
         self._kept[fuse_request_id] = (bytes(self._header[:length]), rest if opcode == _WRITE else bytes(rest))
-        # The predecessor's report is needed until the first new request has arrived.
+        # A report replaces that of the previous process, which `_fail_lost` needs until the first new request arrives.
         if fuse_request_id >= self._next_long_running_check and self._seen_new_request:
             self._report_long_running(fuse_request_id)
 
@@ -549,6 +554,8 @@ class FuseSession:
             # needed.
             self._send_error(fuse_request_id, errno.EAGAIN)
         elif entry.opcode in INTERRUPTIBLE:
+            # A wait for a lock ends at once. Any other request first gets `interrupt_delay` to finish, because most
+            # applications do not expect EINTR from it.
             is_lock_wait = entry.opcode == abi.Opcode.SETLKW
             left = 0.0 if is_lock_wait else entry.started + self._ops.interrupt_delay - self._now()
             # Always defer the cancellation: a task that is cancelled before it starts would never send a reply.
@@ -745,6 +752,7 @@ class FuseSession:
         """
         failed = 0
         window_start = max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW)
+        # The window covers the last _LOST_REQUEST_WINDOW requests. An older one is known only if it was reported.
         older = [each for each in self._earlier_long_running if 0 < each <= window_start]
         for fuse_request_id in chain(older, range(next_request_id - 2, window_start, -2)):
             if fuse_request_id in self._inflight or fuse_request_id in self._kept_withheld:

@@ -1,4 +1,8 @@
-"""Report the partitions and mounts of a copyset to an MDS whose metadata was restored from a backup."""
+"""Report the partitions and mounts of a copyset to an MDS whose metadata was restored from a backup.
+
+The restored MDS knows nothing of what has happened since the backup, so it learns from the metaservers which partitions
+exist, which mounts use them or have ended, and their current list of object stores and encryption key record.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ async def take_inventory(machine: MetadataStateMachine, request: InventoryReques
 
     Raises StoreReadOnly, DiskFailed or Corruption.
     """
+    # Changes that were kept in memory while the disk was full must reach the database, which is read directly here.
     machine.write_deferred()
     return Inventory(partitions=[await describe_partition(each) for each in iter_partitions(machine.kv_store)])
 
@@ -34,6 +39,7 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
             continue
         if session.ended:
             ended.append(number)
+        # A mount that is silent but has not ended is in neither list.
         elif sessions.is_alive(partition, number):
             mounts.append(number)
     stores = partition.get(keys.STORE_TABLE) or b""

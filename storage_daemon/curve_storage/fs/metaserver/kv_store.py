@@ -3,6 +3,9 @@
 The Raft log serves as the write-ahead log. The state on disk always corresponds to a whole number of batches, because
 there is one column family and memtables are flushed in order. Each replica has its own database, so that it can be
 received, replaced, found corrupt and removed as a directory.
+
+A *tombstone* is the marker that RocksDB keeps for a deleted key until it compacts its table files. Iterators must step
+over each one, so several choices below serve to keep them away from long runs of tombstones.
 """
 
 from __future__ import annotations
@@ -114,6 +117,7 @@ class KvStore:
         with _translate_errors(self.path):
             cursor = self._require_open().iter(bounds)
             cursor.seek(start)
+            # A backward scan notes the first key of the range, and then starts at the last one below the upper bound.
             first = cursor.key() if backwards and cursor.valid() else None
             if first is not None:
                 cursor.seek_to_last()
@@ -224,8 +228,9 @@ class FrozenView:
         passed: bytes | None = None
         with _translate_errors(self._path):
             for start, end in ranges:
-                # The cursor is at the first key after the previous range. Seeking to the same key again would step
-                # over the same tombstones for every range.
+                # `passed` is the end of the previous range, and the cursor is at the first key after that. Seek only if
+                # this range begins before `passed` or after the cursor. Otherwise the cursor is already in place, and
+                # seeking would step over the same tombstones for every range.
                 if passed is None or start < passed or (cursor.valid() and cursor.key() < start):
                     cursor.seek(start)
                 passed = max(start, end)

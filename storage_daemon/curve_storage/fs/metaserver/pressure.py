@@ -46,7 +46,8 @@ def notice_of(store: MetaStore) -> int:
     """Return the number with which a metaserver tells the others, in its Raft messages, how full its disk is."""
     if store.lacks_headroom:
         return LACKS_HEADROOM
-    # A follower with a disk of its own pauses when that is full, and the others continue without it.
+    # Only a boot disk is reported. A follower with a disk of its own pauses when that is full, and the others continue
+    # without it.
     return store.pressure << 1 if store.is_node_disk and not store.full else 0
 
 
@@ -63,6 +64,8 @@ def directory_limit(used: int, pressure: int) -> int:
 
     The limit falls from half of the stored bytes to nothing, so the largest directories are stopped first, and any
     number of them together leave space for the smaller ones.
+
+    For example, if the metaserver stores 100 GiB, the limit is 45 GiB at a pressure of 10, and 10 GiB at 80.
     """
     return used * (100 - pressure) // 200
 
@@ -94,6 +97,8 @@ def has_neighbours(stores: Iterable[KeyReader], filesystem: int, quota_dir: int)
     """Return whether the replicas of a metaserver have any existing quota directory other than this one.
 
     A replica that cannot be read, for example because it is being replaced, is assumed to have one.
+
+    The limit exists to protect other directories, so one that has the metaserver to itself is not limited.
     """
     try:
         return _find_neighbour(stores, filesystem, quota_dir)
@@ -120,6 +125,7 @@ def _growing_directory(partition: Partition, request: GrowingRequest) -> int:
     match request:
         case GetWriteBudget() | AddSnapshotPage():
             return request.quota_dir
+        # This is the poll of a mount with a write lease, under which it can add files without asking.
         case WatchLease():
             lease = partition.state.leases.get(request.lease)
             return 0 if lease is None else lease.quota_dir

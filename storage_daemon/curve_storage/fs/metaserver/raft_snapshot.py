@@ -6,6 +6,10 @@ that it has sent. The receiver ends up with the state at the end of the transfer
 
 The receiver fills a new database for each attempt, and renames only a complete one to `<group>.ready`. See
 `replica_server.snapshot_install`.
+
+For example, suppose that the pages so far reach up to the key "m", and a command changes "c" and "x". Only "c" is
+queued, because "x" will be read with its new value. Each batch has the next page and some of the queued changes. The
+transfer is complete when the last page has been read and the queue is empty, with no command applied in between.
 """
 
 from __future__ import annotations
@@ -109,6 +113,8 @@ class ReplicaSource:
         """Queue for the receiver the changes that the command at `index` has made to keys that were already read."""
         self.index = index
         for start, end in ranges:
+            # The receiver deletes a batch's ranges before it applies the changes, so an older queued change in such a
+            # range would bring its key back.
             for key in [key for key in self._changes if start <= key < end]:
                 self._unsent_bytes -= _size_of(key, self._changes.pop(key))
         self._ranges += ranges
@@ -161,7 +167,8 @@ class ReplicaSource:
             self._unread = last_key + b"\0"
         # Only the last batch has the index, which thus shows that nothing is missing.
         batch.changes.pop(keys.APPLIED, None)
-        # Waiting for an empty page could take forever, because clients may keep appending keys.
+        # A page that is not full has reached the end of the database. Waiting for an empty one could take forever,
+        # because clients may keep appending keys.
         has_read_all = sum(len(key) + len(value) for key, value in page) < _PAGE_BYTES
         if is_last := has_read_all and not self._changes:
             batch.changes[keys.APPLIED] = self.index.to_bytes(8)
@@ -180,6 +187,7 @@ class ReplicaSink:
     """
 
     held = b""
+    """What the receiver already has and need not be sent, which is nothing."""
 
     def __init__(self, target: Path, cache: Cache, io: Executor, install: Callable[[Path], Awaitable[None]]) -> None:
         self._path = target.with_name(target.name + INCOMING)

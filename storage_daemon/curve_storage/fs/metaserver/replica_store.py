@@ -1,4 +1,10 @@
-"""Manage a metaserver's replica directories, and report the state of its disk in heartbeats."""
+"""Manage a metaserver's replica directories, and report the state of its disk in heartbeats.
+
+A metaserver may keep its data on the node's own boot disk, from which the kubelet evicts pods when it gets too full.
+The replicas may use such a disk until only the fraction `headroom.MIN_FREE` is free. A healthy node often has less than
+that because of unused container images, so the replicas may always grow by a small *allowance*, counted from their size
+when the disk last had that much free. Once both are used up, the disk *lacks headroom*.
+"""
 
 from __future__ import annotations
 
@@ -111,8 +117,9 @@ class MetaStore:
         self.lacks_headroom = self.is_node_disk and not room
         self.full = free < self._reserve or self.lacks_headroom
         self.capacity = self.used + max(0, min(room, free - self._reserve))
-        # Images often leave a healthy node only the allowance, which is little compared with large replicas. The disk
-        # is not nearly full before the replicas themselves have used half of it.
+        # The disk is nearly full within the last `margin` bytes, normally 15% of the capacity. If that is 15 GiB and 6
+        # GiB are left, the pressure is 60. A healthy boot disk often has only the allowance left, which can be far less
+        # than 15% of large replicas, so there the margin is at most half of the allowance.
         margin = min(self.capacity * (100 - NEARLY_FULL_PERCENT) // 100, allowance // 2)
         self.pressure = max(0, 100 - 100 * (self.capacity - self.used) // margin) if margin else 0
 

@@ -1,4 +1,22 @@
-"""The metaserver's data port: commands are proposed to their copyset's Raft log, and the leader answers queries."""
+"""The metaserver's data port: commands are proposed to their copyset's Raft log, and the leader answers queries.
+
+A request comes from a mount, a maintenance session or an administrator. The first two have a *session* ID, and a
+mount's token is valid only for its own.
+
+Only the leader can refuse a command for lack of disk space, because a committed one must be applied by all replicas. It
+considers the disks of all members (see `pressure`), and distinguishes two cases: a disk is *full*, or it is nearly full
+and the command's quota directory *exceeds its limit*. The command's `WhenFull` trait then decides:
+
+    Trait     A disk is full                       The directory exceeds its limit
+    RUN       It runs.                             It runs.
+    WAIT      StoreReadOnly; the sender retries.   It fails with ENOSPC.
+    FAIL      It fails with ENOSPC.                It fails with ENOSPC.
+    DECLINE   It gets an empty reply.              It gets an empty reply.
+
+A *write lease* lets a mount change inodes locally and send its *journal* later. It is unrelated to the Raft lease,
+during which the leader is certain that no other leader exists. A *write budget* is the number of bytes that a mount may
+write before it asks again.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +139,7 @@ class MetaService:
         limit = pressure.directory_limit(self._store.used, highest)
         found = self._machine(header.group).inspect(header, lambda each: pressure.find_exceeding(each, request, limit))
         stores = (each.kv_store for each in self._groups.values())
+        # The limit protects other quota directories, so it does not apply if there are none.
         if found is None or not pressure.has_neighbours(stores, header.filesystem, found.ino):
             return False
         if self._clock.monotonic() - self._warned_at > _WARNING_INTERVAL:
@@ -146,6 +165,8 @@ class MetaService:
         if self._exceeds_limit(header, query):
             limit = pressure.directory_limit(self._store.used, self._pressure(header.group))
             machine = self._machine(header.group)
+            # Every write adds a record, even if its data goes to the object store. Refuse writes only if those records
+            # alone exceed the limit.
             if machine.inspect(header, lambda each: pressure.is_fragmented(each, query.quota_dir, limit)):
                 return refusal
             # Its files stay writable, but their data must go to the object store.
@@ -178,7 +199,8 @@ class MetaService:
             if when_full is WhenFull.DECLINE:
                 request.reply(b"", encode(Reply()))
                 return
-            # A quota directory that exceeds its limit may do so for good, so even a worker does not wait for it.
+            # A quota directory that exceeds its limit may do so for good, so even a WAIT command fails there. The
+            # refusal goes through the log, so that the retry of an applied command still gets its cached reply.
             if when_full is WhenFull.FAIL or not is_full:
                 payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
@@ -226,6 +248,7 @@ class MetaService:
             machine = self._machine(header.group)
             if isinstance(query, GetSpace):
                 query.disk_nearly_full = self._is_nearly_full(header.group)
+            # For the two long polls, this only validates the request. Their real replies are sent later.
             reply = machine.query(header, query)
             if isinstance(query, WatchInvalidations):
                 # Each mount has at most one poll, and hundreds of them must not make the server look overloaded.

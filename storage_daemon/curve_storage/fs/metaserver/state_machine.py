@@ -3,6 +3,11 @@
 The replica's directory contains its database, `db`. The header of a command's log entry consists of the format (u8),
 the leader's wall-clock time in milliseconds (u64) and the packed `RequestHeader`. The payload is the encoded command.
 Each command is written as one batch together with its log index.
+
+The database has no write-ahead log of its own. A *checkpoint* flushes it to the disk, and after a restart Raft applies
+the later commands again. While the disk is full, the changes of committed commands are *deferred*: they are kept in
+memory, on top of the database. Commands and queries read through them, but whatever reads the database directly must
+call `write_deferred` first.
 """
 
 from __future__ import annotations
@@ -140,6 +145,7 @@ class MetadataStateMachine:
         if self.corruption is not None:
             raise self.corruption
         stored = self._deferred or self.kv_store
+        # An entry without a header is Raft's own, and only advances the index.
         outcome = execute(stored, header, payload, self._where) if header else commands.CommandOutcome(b"", {})
         outcome.changes[keys.APPLIED] = index.to_bytes(8)
         try:
@@ -149,6 +155,7 @@ class MetadataStateMachine:
             self._deferred = DeferredWrites(self.kv_store)
             self._deferred.write(outcome.changes, outcome.ranges)
         self.applied = index
+        # Raft snapshots that are being sent follow the live database, so they need these changes too.
         for source in self._sources:
             source.record(index, outcome.changes, outcome.ranges)
         return outcome.result if isinstance(outcome.result, CurveError) else outcome
@@ -191,6 +198,7 @@ class MetadataStateMachine:
         key = (head.filesystem, head.partition)
         clock = self._context.clock
         if key not in self._holders:
+            # For HOLD_SECONDS after an election, any mount's kernel may still use replies of the previous leader.
             is_new = clock.monotonic() < self._inherited_until
             mounts = sessions.list_mounts(Partition(self._deferred or self.kv_store, *key)) if is_new else []
             counts = self._context.invalidations
@@ -213,6 +221,7 @@ class MetadataStateMachine:
 
     async def checkpoint(self) -> int:
         async with self.busy:
+            # Read the index before the flush. Commands that are applied while it runs may not be included.
             index = self.applied
             if index > self._durable and not self._closed:
                 try:

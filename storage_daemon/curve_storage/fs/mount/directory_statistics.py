@@ -30,6 +30,7 @@ _POLL_SECONDS: Final = 2.0
 _QUERY_TIMEOUT: Final = 1.0
 """Seconds to wait for a directory's labels. A longer wait would make the mount look stalled."""
 LABEL_TTL: Final = 30.0
+"""Seconds after which the name and labels of a directory that is still in use are fetched again."""
 IDLE_SECONDS: Final = 3600.0
 """Seconds without a request after which a directory is no longer reported."""
 MAX_REPORT_BYTES: Final = 96 * 1024
@@ -94,6 +95,7 @@ class DirectoryStatistics:
                 directory.active_at = now
             if now - directory.active_at > IDLE_SECONDS:
                 del self._directories[ino]
+            # Fetch an outdated record only if the directory has been used since the last time.
             elif directory.active_at > directory.fetched_at and now - directory.fetched_at > LABEL_TTL:
                 with suppress(CurveError, OSError):
                     async with asyncio.timeout(_QUERY_TIMEOUT):

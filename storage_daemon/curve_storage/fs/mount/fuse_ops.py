@@ -2,6 +2,17 @@
 
 FUSE node IDs are the file system's own inode numbers, and a handle encodes all that it needs. A new data process
 therefore needs no translation table for either.
+
+The kernel *resends* an unanswered request to the next data process, with the same request ID. Every command is
+therefore sent with that ID, by which a repeated one gets its original reply instead of running twice.
+
+A handler whose reply has names or attributes first calls `KernelCache.begin`. The result, called `answer` here, records
+when the request began, and later determines how long the kernel may cache the reply. It must be taken before the
+metadata is requested, so that a change by another mount in between is noticed.
+
+The other helpers are `RecentListings`, which repeats a directory's last listing and must forget it before this mount
+changes the directory, and `MovedDirectories`, which tells the kernel about directories that other mounts have moved.
+*Staged* writes are those that are still only on the node's disk, and `local_view` adds their effect to an inode.
 """
 
 from __future__ import annotations
@@ -47,7 +58,10 @@ _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
-"""Set in the request ID of a request's second command. Above the kernel's IDs, and below those of staging files."""
+"""Set in the request ID of a request's second command, which would otherwise get the cached reply to the first.
+
+The result is above the kernel's IDs, and below the IDs with which staged writes are committed.
+"""
 _SELINUX_LABEL: Final = b"security.selinux"
 """Not supported, because a FUSE mount has one label for all files. `ls -l` then stops requesting it per file."""
 _ACL_PREFIX: Final = b"system.posix_acl_"
@@ -201,6 +215,7 @@ class FilesystemOperations(Operations):
             if not or_open:
                 raise
             raise _error(errno.ESTALE) from None
+        # Only an existing file, which another mount has just created, can have a size here.
         if inode.size and flags & os.O_TRUNC:
             await privileges.before_write(self._files, inode.ino, keeps_setid=not open_flags & abi.OPEN_KILL_SUIDGID)
             cut = SetAttributes(inode.ino, self._files.now(), size=0)
@@ -317,8 +332,9 @@ class FilesystemOperations(Operations):
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.invalidate_stale_pages(inode)
-        # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
-        # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.
+        # `announce_version` is true if another mount has changed a file that is open here. If an invalidation overtook
+        # this reply, the kernel would discard it and read on with its old size and pages. Such a reply is therefore not
+        # cached, so that nothing invalidates it.
         if self._files.announce_version(inode) or not cached:
             answer.is_cacheable = False
         return self._attributes(inode, answer, is_getattr=True)
@@ -345,8 +361,9 @@ class FilesystemOperations(Operations):
         )
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
         if self._files.announce_version(inode):
-            # The kernel would adopt the mtime of another mount's write but keep its pages. With a wrong one that it may
-            # not cache, it notices the write before the next read.
+            # Another mount has written to the file. The kernel drops its pages when it sees the mtime change, but from
+            # this reply it would adopt the new mtime and keep them. Report a slightly wrong mtime that it may not
+            # cache. It then asks again before the next read, sees a change, and drops the pages.
             inode = replace(inode, mtime=inode.mtime - 1)
             answer.is_cacheable = False
         return self._attributes(inode, answer, is_getattr=False)
@@ -357,6 +374,8 @@ class FilesystemOperations(Operations):
             return _xattr_reply(await self._warmer.serve(ino, name), body)
         if self._cache.has_no_xattrs(ino):
             return errno.ENODATA
+        # The kernel caches an ACL, or its absence. Record that before the query too, so that an invalidation that
+        # arrives meanwhile is passed on to the kernel.
         if is_acl := name.startswith(_ACL_PREFIX):
             self._cache.on_acl_requested(ino, exists=False)
         value = await self._files.get_xattr(ino, name)
@@ -417,6 +436,7 @@ class FilesystemOperations(Operations):
         # were committed at different times, the second could undo a change that another mount made after it had seen
         # the first.
         flags = request.flags | os.O_DIRECT if request.resent else request.flags
+        # WRITE_CACHE marks the writeback of a memory mapping's dirty pages, as opposed to a write(2).
         if request.write_flags & abi.WRITE_CACHE:
             await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
         else:
@@ -468,6 +488,7 @@ class FilesystemOperations(Operations):
         clear = bool(mode & _CLEARING)
         keep_size = bool(mode & abi.Fallocate.KEEP_SIZE)
         preallocate = not mode & abi.Fallocate.PUNCH_HOLE
+        # Only root keeps the setuid and setgid bits.
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
         command = Allocate(inode, offset, length, clear, keep_size, self._files.now(), preallocate)
         await self._files.flush_and_execute(request.fuse_request_id, command)
@@ -496,7 +517,8 @@ class FilesystemOperations(Operations):
     async def _setlk(self, request: Request, ino: int, body: memoryview, wait: bool = False) -> bytes:
         handle, kind, lock = self._decode_lock(body)
         if kind == fcntl.F_UNLCK:
-            # Only SETLKW requests can be interrupted.
+            # An unlock must not be abandoned halfway. Only a SETLKW request can be interrupted, so only that needs
+            # protection.
             unlock = self._locks.unlock(ino, lock)
             await (run_uninterrupted(unlock) if wait else unlock)
         elif wait:

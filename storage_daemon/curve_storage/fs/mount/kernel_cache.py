@@ -9,6 +9,12 @@ Attributes are expired with a notification that never blocks. Names are expired 
 needs the lock of their directory. The other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and
 FUSE_NOTIFY_INC_EPOCH, also detach whatever is mounted on or below it. If the kernel is too old or the lock is held, the
 mount waits until the names have timed out, and then avoids further waits by not caching such names for a while.
+
+The kernel may cache a reply for CACHE_SECONDS, counted from the start of the request. It starts that timeout only when
+the calling thread processes the reply, so the leader and this module assume the slightly longer HOLD_SECONDS. A reply
+is *late* if its thread takes even longer. The mount then asks the leader to keep sending invalidations for its inodes.
+
+The kernel cannot be asked what it has cached, so `KernelCache` keeps its own record of what it has recently sent.
 """
 
 from __future__ import annotations
@@ -30,7 +36,10 @@ from curve_storage.fuse.request import Request
 from curve_storage.telemetry import logs
 
 UNCACHED_REPLIES: Final = 64
-"""The number of GETATTR replies that are not cached after an invalidation. Further changes then need not wait."""
+"""The number of GETATTR replies for an inode that are not cached after it was invalidated.
+
+If another mount keeps changing the inode, its further changes then need not wait for this one.
+"""
 UNCACHED_NAMES_SECONDS: Final = 30.0
 """Seconds for which names are not cached where the mount has had to wait for their timeout."""
 _SLOW_INVALIDATION_SECONDS: Final = 0.05
@@ -99,11 +108,13 @@ class KernelCache:
         self._now = filesystem.clock.monotonic
         self._inherited_until = self._now() + HOLD_SECONDS if inherited else _NEVER
         self._invalidated_at = _NEVER
+        """When the last invalidation of any inode, or the last rename, occurred. Older requests are not cached."""
         self._names: OrderedDict[NameKey, _CachedName] = OrderedDict()
         self._names_of: dict[int, set[NameKey]] = {}
         """For each inode, its keys in `_names`."""
         self._inodes: OrderedDict[int, _SentInode] = OrderedDict()
         self._with_acl: OrderedDict[int, None] = OrderedDict()
+        """The inodes whose ACL the kernel has received. It keeps an ACL for longer than `_inodes` keeps a record."""
         self._uncached_until: dict[int, float] = {}
         """For each directory, until when its names are not cached."""
         self._watch_until: dict[int, float] = {}
@@ -143,6 +154,7 @@ class KernelCache:
         until = now + HOLD_SECONDS
         for ino in inos:
             self._late_until[ino] = until
+            # _NEVER means that the attributes were not cacheable, or are being invalidated already.
             if (sent := self._track(ino, now)).until != _NEVER:
                 sent.until = until
             for key in self._names_of.get(ino, ()):
@@ -165,12 +177,14 @@ class KernelCache:
         timeout = self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
-        # With an ACL, the mode's group bits are its mask. An older reply must never pair them with a missing ACL.
+        # The flag is never cleared, because this reply may be older than one that showed an ACL. With an ACL, the
+        # mode's group bits are its mask. If `has_no_xattrs` denied the ACL, the kernel would grant them to the group.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
             sent.until = now + HOLD_SECONDS
             sent.no_xattrs_until = now + timeout
-        # A lookup of a new name would extend the life of an old ACL, which the kernel drops before a GETATTR request.
+        # The kernel drops a cached ACL when the attributes have expired and it sends GETATTR. Any other reply would
+        # renew the attributes, and with them an old ACL. So only GETATTR replies are cached if there may be an ACL.
         return timeout if is_getattr or not (sent.had_xattrs or inode.ino in self._with_acl) else 0.0
 
     def may_cache_getattr(self, ino: int) -> bool:
@@ -285,6 +299,7 @@ class KernelCache:
                 finished.result()
             query = WatchInvalidations(state.term, state.number, [ino for inos in tasks.values() for ino in inos], late)
             reply = await metadata.query_partition(partition_ino, query)
+            # Each leader numbers its invalidations anew.
             if reply.term != state.term:
                 state.term = reply.term
                 state.number = 0
@@ -322,6 +337,7 @@ class KernelCache:
             sent = self._inodes[ino]
             sent.until = sent.no_xattrs_until = _NEVER
             sent.uncached_replies = UNCACHED_REPLIES
+        # The other inodes are not in the kernel's cache, so they are done.
         unfinished.intersection_update(cached + names)
         replies = self._pending.about(unfinished)
         try:
@@ -366,6 +382,7 @@ class KernelCache:
         expiring = asyncio.create_task(self._files.expire_names(list(names)))
         expiring.add_done_callback(ignore_exception)
         await asyncio.wait([expiring], timeout=timeout)
+        # Such a long wait suggests the deadlock above. Names that are not cached cannot cause it again.
         if self._now() - started > CACHE_SECONDS / 2:
             self._stop_caching([parent for parent, _ in names])
         if expiring.done():

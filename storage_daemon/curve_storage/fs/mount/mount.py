@@ -1,4 +1,12 @@
-"""The lifecycle of one mount in one data process: opening, serving, and handing over or unmounting."""
+"""The lifecycle of one mount in one data process: opening, serving, and handing over or unmounting.
+
+A mount outlives its data processes. After a crash or an upgrade, the next process has a higher *generation*, starting
+from 1, and resumes from the mount's state directory on the node. That holds the *staged* writes, which have not been
+uploaded yet, and the *journals* of changes that were made locally under a lease and may not have been sent.
+
+The calls come in this order: `open`, `take_over`, `attach_session`, then `finish` after an unmount or `release_leases`
+before a handover, and finally `close`. The *grant* has the mount's access token and encryption key.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +84,7 @@ class FilesystemMount:
         if the mount has been released since. If a master key is missing, a new mount fails with FailedPrecondition.
         """
 
+        # The grant calls this later to renew the token. The mount is registered by then, hence the default.
         async def request_access(again: bool = True) -> pb.Access:
             request = pb.MountRequest(name=name, mount=mount, again=again)
             access: pb.Access = await cluster.mds.filesystems.OpenMount(request, timeout=_MDS_TIMEOUT)
@@ -166,7 +175,11 @@ class FilesystemMount:
         return FilesystemOperations(filesystem, kernel_cache, mount_point)
 
     async def _recover_first_partition(self) -> None:
-        """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready."""
+        """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready.
+
+        Waiting for all of them would let one unavailable partition block the mount. Each request waits for the recovery
+        of its own partition.
+        """
         partition_inos = self._metadata.partition_inos if self._grant.generation > 1 else [ROOT_INO]
         recoveries = [self._metadata.start_recovery(each) for each in partition_inos]
         await asyncio.wait(recoveries, return_when=asyncio.FIRST_COMPLETED)
@@ -180,6 +193,7 @@ class FilesystemMount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
+        # The metaservers keep their replies to earlier processes until nothing of those can be repeated any more.
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
 

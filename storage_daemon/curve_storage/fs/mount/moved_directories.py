@@ -8,6 +8,10 @@ looked up the new path itself.
 The kernel cannot move the directory at all during a rename between two directories, because both need the same lock. It
 then repeats the call once, and first looks up the parents or requests their attributes. The mount delays those replies
 in the same way.
+
+In that second case, a thread's lookup finds the moved directory, and the kernel fails to move it. `before_entry`
+remembers that in `_found`. When the thread's repeated call reaches the new parent, it does not hold the rename lock
+yet, and `_follow_child` looks the directory up from another process.
 """
 
 from __future__ import annotations
@@ -103,11 +107,12 @@ class MovedDirectories:
             path = await path_of(self._files.metadata, directory)
             if path is None:
                 return
-            # A thread of this process could not be killed while it waits for this process. Unlike stat, readlink does
-            # not request the directory's attributes, which would wait for this lookup.
+            # The lookup goes through this very mount, so it runs in a child process. A thread of this process could not
+            # be killed while it waits for this process. Unlike stat, readlink does not request the directory's
+            # attributes, which would wait for this lookup.
             command = [b"readlink", b"--quiet", b"--", self._mount_point + path]
             lookup = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-            # The event loop's own subprocesses would fork this whole process.
+            # Poll a plain `Popen`, because starting a subprocess through the event loop would fork this whole process.
             while lookup.poll() is None:
                 await asyncio.sleep(_POLL_SECONDS)
             self.parents[directory.ino] = directory.parent

@@ -4,6 +4,9 @@ The thread that made a request processes the reply when it next runs, which can 
 invalidation that overtakes the reply has no effect, and the reply's timeouts start only then. FUSE does not report that
 moment, so it is inferred from the thread. The reply makes the thread runnable. It has been processed once the thread
 has sent another request, has gone to sleep, has exited, or has used more CPU time than the processing takes.
+
+A reply allows caching for CACHE_SECONDS, and the metaserver assumes that the kernel has stopped using it after the
+slightly longer HOLD_SECONDS. A reply that is processed so slowly that this may not hold is *late*.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD
 from curve_storage.fuse import threads
 
 CHECK_SECONDS: Final = 0.05
+"""Seconds between two checks of the pending replies."""
 LATE_SECONDS: Final = HOLD_SECONDS - CACHE_SECONDS - CHECK_SECONDS
 """The age from which a pending reply may stay in the kernel's cache for longer than HOLD_SECONDS."""
 _CPU_SECONDS_PER_REPLY: Final = 1e-3

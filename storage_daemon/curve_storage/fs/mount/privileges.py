@@ -14,6 +14,7 @@ from curve_storage.fuse.abi import SetAttr
 _KILL_SUIDGID: Final = int(SetAttr.KILL_SUIDGID)
 _SIZE: Final = int(SetAttr.SIZE)
 _NO_CHANGE: Final = int(SetAttr.FH | SetAttr.LOCKOWNER | SetAttr.CTIME)
+"""The bits of a SETATTR request that do not ask for a change by themselves."""
 
 
 async def before_write(filesystem: Filesystem, ino: int, *, keeps_setid: bool) -> None:

@@ -56,12 +56,14 @@ class RecentListings:
 
         `since` is the monotonic time at which the page was requested.
         """
-        # The entries of the root directory come from all partitions.
+        # The first page starts a new listing. That of the root directory is never kept, because its entries come from
+        # all partitions.
         if not after and ino != ROOT_INO:
             self.forget(ino)
             self._by_ino[ino] = _Listing(since)
         listing = self._by_ino.get(ino)
-        # Another reader's page that was requested before the first one may lack a change that has returned since.
+        # Several readers can list the directory at once. The listing counts as current from `listing.since`, so a page
+        # that was requested earlier must not join it: it may lack a change that had completed by then.
         if listing is None or since < listing.since:
             return
         end = 0

@@ -52,6 +52,7 @@ class DirectoryBackend:
 
     @asynccontextmanager
     async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
+        # Only a redirect between the servers of a volume names a holder. This server has merely inherited its address.
         if object_request.holder:
             raise NotLeader(
                 "the request is addressed to a different object server", where=object_request.holder.address

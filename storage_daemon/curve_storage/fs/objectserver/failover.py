@@ -10,6 +10,16 @@ clients to the holder. A standby takes the volume over when:
 - the holder cannot reach the volume but the standby can (see `reachability`).
 
 A standby also forwards the requests of a client that cannot reach a working holder (see `relay`).
+
+A server is identified by its address and a random nonce, because addresses are reused. Clients start at the Kubernetes
+*Service*, which leads to any server. Three fields of their requests matter here: `holder` names the server to which
+they were redirected, `suspect_holder` says that the holder has failed to serve them, and `relay` asks for forwarding.
+
+The servers send each other three requests, each of which names the server that the sender takes for the holder:
+
+- PROBE asks the holder whether it is still active, and which offsets of the volume it cannot reach.
+- RELIEVE, from a holder that is stopping, asks a standby to take over.
+- SUPERSEDED tells the former holder that the sender has taken over.
 """
 
 from __future__ import annotations
@@ -197,7 +207,8 @@ class FailoverBackend:
             raise NotLeader(
                 "the request is addressed to a different object server", where=object_request.holder.address
             )
-        # The client is looking for a working server, and this one is cut off. Refusing makes it try another.
+        # The client came through the Service in search of a working server, and this one reaches neither the volume nor
+        # the MDS. Refusing makes the client try another.
         if (
             object_request.suspect_holder
             and not object_request.holder
@@ -224,10 +235,12 @@ class FailoverBackend:
 
     async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | ObjectServerHolder:
         """Return this server's open store for a request, or the active server to forward it to."""
+        # A request that names a holder is meant for this very server, so it is never forwarded.
         relay = object_request.relay and not object_request.holder
         if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder
         try:
+            # A client that asks for forwarding cannot reach the holder, which is also a reason to probe it.
             return await self._ensure_active(doubt=object_request.suspect_holder or relay)
         except NotLeader as error:
             if relay and (active := protocol.get_redirect_target(error)):
@@ -241,6 +254,8 @@ class FailoverBackend:
         """
         if kind == protocol.RELIEVE and holder != self.identity:
             await self._ensure_active(relieve=holder)
+        # Refuse this server's own RELIEVE, which the Service has led back to it. Refuse the other two requests unless
+        # they name this server and it has the volume. It keeps that even if the store is damaged.
         elif kind == protocol.RELIEVE or holder != self.identity or not (self.is_active or self._damage):
             raise NotLeader(
                 "failover request refused: this object server is not the expected holder of the volume",
@@ -285,6 +300,7 @@ class FailoverBackend:
         self._mds_failing_since = None
         if reply.now_ms:
             self._clock.update(reply.now_ms / 1000)
+        # Someone else has taken the volume, perhaps to repair it, so the damage that was seen may be gone.
         if reply.volume.holder != holder_messages.encode(self.identity):
             self._damage = None
         return reply.volume
@@ -303,14 +319,18 @@ class FailoverBackend:
             if stalled and await can_reach(self._cluster, term.volume.volume_id, stalled):
                 stalled = []
             if self._term is term:
+                # I/O that has completed during the test no longer counts.
                 self._unreachable = sorted(set(stalled).intersection(term.watched.stalled_offsets()))
                 if self._unreachable and self._attachment.epoch > term.volume.epoch:
                     # This server has been fenced, but cannot learn that from the chunkservers because it does not reach
                     # them.
                     self._end_term()
+        # This server has the volume, but the store did not open. Try again.
         elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
             with suppress(NotLeader):
                 await self._ensure_active()
+        # This server is a standby. A holder that does not answer at all is not replaced here, but only when a client
+        # cannot reach it either.
         elif isinstance(other, ObjectServerHolder) and other != self.identity and not self._leaving:
             unreachable = await self._probe(other)
             self._working_holder = None if unreachable is None else other
@@ -458,7 +478,8 @@ class FailoverBackend:
                 leader_nonce=found.holder.nonce,
                 where=self.identity.address,
             ) from None
-        # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
+        # Report every failure as NotLeader. Passed on unchanged, a NotFound or NoSpace about the volume would make the
+        # client draw conclusions about its own object.
         except CurveError as error:
             log.warning("failed to take over the object store volume", volume=self._volume.path, error=str(error))
             what = f"volume {self._volume.path} cannot be taken: {error.what}"

@@ -1,4 +1,9 @@
-"""Extend the volume of an object store before it is full, as far as its size limit and its pool allow."""
+"""Extend the volume of an object store before it is full, as far as its size limit and its pool allow.
+
+The store also reports a *growth limit*, the size that it can reach. The metaservers count the space up to that limit as
+available, and purge the trash early if too little is left. A limit that is too low therefore destroys data that users
+could have restored, so an outage of the MDS does not lower it.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,7 @@ log = logs.get("objectserver")
 def reachable_size(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply, *, with_offline: bool = False) -> int:
     """Return the size in bytes to which a volume of `size` bytes can be extended now, or once all disks are online."""
     found = next((each for each in pools.pools if each.name == pool), pb.Pool())
+    # `left` is what the pool can still promise to volumes, and `unused` is what its disks really have free.
     unprovisioned = max(found.left, found.left_with_offline) if with_offline else found.left
     # An over-provisioned pool promises more than its disks hold, and writes to full disks block instead of failing.
     unused = found.capacity - found.used + (found.offline if with_offline else 0)

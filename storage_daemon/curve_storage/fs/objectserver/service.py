@@ -5,6 +5,10 @@ own session ID. It may not list, prepare or clear the store, or write marker obj
 
 Each file system has a marker object (`MARKER_NAME`). If it is missing, requests fail with Unavailable rather than
 NotFound, because the server may have been started on the wrong disk.
+
+A *session ID* identifies one mount, and is the first part of the names of its objects. When a mount is released, an
+administrator stores a further marker for it, whose name ends with RELEASED_SUFFIX. The server then refuses that mount,
+although its token has not expired.
 """
 
 from __future__ import annotations
@@ -279,6 +283,7 @@ async def _refuse_released(store: ObjectStore, session: int) -> None:
     """
     where = f"mount {session:x}"
     try:
+        # Reading no bytes only tests whether the object exists.
         await store.get(release_marker(session), 0, 0)
     except NotFound:
         return
@@ -303,6 +308,7 @@ async def _refuse_other_marker(store: ObjectStore, content: bytes) -> None:
         found = await store.get(MARKER_NAME, 0, len(content))
     except NotFound:
         return
+    # Each store of a file system has a different marker. An equal one means that this request is a retry.
     if not content.startswith(found):
         raise InvalidArgument(
             "this object server already is another store of the file system",

@@ -2,6 +2,14 @@
 
 Sizes and offsets are in bytes, and times are in nanoseconds since the Unix epoch. The structures are stored and sent as
 MessagePack arrays, so a new field must be added at the end and have a default.
+
+A file's content is a list of *slices*, each of which records one write. Objects are never modified, so overwritten data
+remains stored, as *hidden* data, until *compaction* rewrites the slices. *Garbage collection* later deletes the objects
+of removed slices and of deleted files.
+
+A *session* is the record of one mount or maintenance process. A *lease* lets a mount change inodes locally, and send
+the changes later from its *journal*. The *partition's clock* counts milliseconds, and only commands advance it. A
+*tenant* is usually a namespace.
 """
 
 from __future__ import annotations
@@ -282,9 +290,14 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def used_bytes(self) -> int:
-        """An upper bound on the bytes of data that applications can read. Holes do not count."""
+        """An upper bound on the bytes of data that applications can read. Holes do not count.
+
+        The inode does not record which slices overlap, so this is an estimate from totals. If a sparse file of 100 MiB
+        has had the same 1 MiB written three times, the result can be 3 MiB until it is compacted.
+        """
         if not self.preallocated:
             return min(self.stored_bytes, self.size)
+        # Whatever the preallocated ranges store beyond their own length must have been overwritten.
         overwritten = max(0, self.stored_in_preallocated - overlap(self.preallocated))
         return min(self.stored_bytes - overwritten, self.size)
 
@@ -304,6 +317,7 @@ class Inode(msgspec.Struct, array_like=True):
         if not self.preallocated:
             return min(self.stored_bytes + written, size)
         outside = self.stored_bytes - self.stored_in_preallocated + written
+        # Preallocation can extend beyond the file's size, so the cap is the later of the two ends.
         return min(outside + overlap(self.preallocated), max(size, self.preallocated[-1][1]))
 
     @property
@@ -336,7 +350,10 @@ class DirEntry(msgspec.Struct, array_like=True):
 
     @property
     def ticket(self) -> int:
-        """A positive number that is higher for each later entry of the directory."""
+        """A positive number that is higher for each later entry of the directory.
+
+        It orders the assignments of a name in the root to other partitions. See `fs.metadata.ops.referrals`.
+        """
         return FIRST_POSITION + 1 - self.position
 
 
@@ -446,7 +463,8 @@ class TenantTrash(msgspec.Struct, array_like=True, frozen=True):
     """One tenant's trash in one partition.
 
     Attributes:
-        oldest: 0 if it has files, and otherwise the `TrashEntry.time` of its oldest quota directory.
+        oldest: 0 if it has files, and otherwise the `TrashEntry.time` of its oldest quota directory. When space is
+            short, the partition with the lowest value purges first, so single files go before whole directories.
     """
 
     bytes: int

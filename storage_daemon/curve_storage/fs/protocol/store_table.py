@@ -5,6 +5,9 @@ same names to another one, and then redirects the ID. Snapshots, dumps and unsen
 
 Partition 0 has the authoritative table. The other partitions and the MDS have copies, and the higher version
 always wins, so restoring etcd from a backup cannot undo a change or cause an ID to be reused.
+
+A *slice* is the record of one written range of a file. A *session* is a mount or a maintenance process. The *cold*
+store is an optional, cheaper one for files that have not changed for a long time.
 """
 
 from __future__ import annotations
@@ -106,7 +109,10 @@ class StoreTable(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.entries[store_id]
 
     def resolve(self, store_id: int) -> int:
-        """Return the store that now has the objects that were written to `store_id`. An unknown ID maps to itself."""
+        """Return the store that now has the objects that were written to `store_id`. An unknown ID maps to itself.
+
+        A target can be drained in turn. If store 0 was drained into 1, and 1 later into 2, all three IDs resolve to 2.
+        """
         while store_id < len(self.entries) and not self.entries[store_id].is_active:
             store_id = self.entries[store_id].target
         return store_id

@@ -24,12 +24,15 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
 
     A directory that has just been deleted passes, and the capture then reports that. Raises CurveError if the
     metaserver cannot be queried.
+
+    With `for_backup`, only a relaxed form of the first limit applies, because a backup deletes its snapshot again.
     """
     space = await metadata.query(quota_dir, GetSnapshotSpace(quota_dir), expected=(errno.ENOENT,))
     if (directory := space.directory) is None:
         return
     name = directory.labels.get(claims.CLAIM_LABEL) or f"{filesystem}/{os.fsdecode(directory.name)}"
     if directory.usage.max_bytes:
+        # `inherited` is what snapshots hold of a deleted directory of which this one is a clone.
         held = space.held if for_backup else space.held + space.inherited
         snapshot_space.check_limit(name, held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
     if for_backup:
@@ -43,8 +46,9 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
             where=name,
             todo=f"Delete snapshots of the deleted PVCs, which `curve fs usage {shell_word(filesystem)}` lists",
         )
-    # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it.
-    # What it holds shows how much it overwrites, so a large PVC that changes little can still have snapshots.
+    # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it. What it
+    # holds shows how much it overwrites. Expect another snapshot to hold as much again, but no more than the data that
+    # no snapshot has yet. A large PVC that changes little can therefore still have snapshots.
     expected = space.held + min(space.held, space.unshared)
     if space.store_room is not None and expected > space.store_room:
         raise SnapshotSpaceFull(

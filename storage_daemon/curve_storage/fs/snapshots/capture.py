@@ -5,6 +5,14 @@
 3. A point-in-time view of each partition is opened. If there are several, all are frozen until all views are open.
 4. The trees are read from the views and stored as pages, which add their references to the objects.
 5. The snapshot gets its name.
+
+A *slice* is the record of one written range of a file. It refers to objects, which a snapshot shares instead of copying
+them. Step 1 keeps them from being deleted before step 4 has added its references. A *lease* lets a mount make changes
+that the metaservers do not have yet. A *frozen* partition delays all changes of files. A *tree* is the content of one
+quota directory, or the files outside all of them, and a *page* is as much of its metadata as fits into one command.
+
+The ban on leases and the freeze expire by themselves, so that a crash here cannot block the mounts. Each view is
+therefore checked afterwards, and the snapshot starts again if one was opened too late.
 """
 
 from __future__ import annotations
@@ -113,6 +121,8 @@ async def temporary(
                 yield snapshot
                 return
         finally:
+            # The worker removes an unnamed snapshot once no session uses it. This has no effect on one that the caller
+            # has given a name meanwhile.
             await catalog.try_to_release(metadata.execute(ROOT_INO, UnpinSnapshot("", snapshot.id)))
         await asyncio.sleep(backoff.next())
     raise Unavailable(f"cannot take the snapshot: {cause}", where=session.filesystem.name, todo="Retry")
@@ -175,11 +185,13 @@ class _Attempt:
                 raise Aborted("a partition was added while the snapshot was being taken")
             tree.pages = page - tree.first_page
             self._snapshot.trees.append(tree)
+        # The pages have their own references now, so release the slices that were kept since step 1.
         await cleanup.end_capture(self._metadata, view.partition, self._snapshot.id, drop=False)
 
     async def _list_sources(self, view: View) -> list[QuotaDirectory]:
         """Return the quota directories to store. One with the number 0 stands for the files outside all of them."""
         prefix = keys.key(keys.QUOTA_DIR, self._quota_dir) if self._quota_dir else keys.QUOTA_DIR
+        # Only partition 0 has files outside quota directories.
         found = [] if self._quota_dir or view.partition else [QuotaDirectory(0, b"", QuotaUsage())]
         async for pairs in view.read([(prefix, keys.prefix_end(prefix))]):
             found += [each for _, value in pairs if (each := decode_quota_dir(value)).is_attached]

@@ -1,4 +1,8 @@
-"""Copy the objects of a snapshot or a backup into a file system that cannot share them."""
+"""Copy the objects of a snapshot or a backup into a file system that cannot share them.
+
+A snapshot is a sequence of *items*, such as inodes and slices. A *slice* is one written range of a file. Its data is
+either *inline*, in the metadata, or in objects of OBJECT_SIZE bytes, called *blocks*.
+"""
 
 from __future__ import annotations
 
@@ -89,12 +93,14 @@ class ObjectCopier:
 
     async def _copy_block(self, item: TreeSlice, start: int) -> TreeItem:
         source = item.file_slice
+        # The restore has reserved consecutive inode numbers, so the new file's number is known before it exists.
         ino = self._top + item.index
         offset, length = source.offset + start, min(OBJECT_SIZE, source.length - start)
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
             data = await self._read_verified(item, start)
             copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
-        # The session of a restore does not report its oldest uncommitted object, so all stay until it ends.
+        # The copy is not part of a file yet, but releasing it is safe. The session of a restore does not report its
+        # oldest uncommitted object, so none of its objects is collected as an orphan until it ends.
         self._objects.release([copy])
         return TreeSlice(item.index, ino, copy)
 
@@ -104,7 +110,7 @@ class ObjectCopier:
         block = start // OBJECT_SIZE
         data = await self._read(item, block)
         is_intact = len(data) == min(OBJECT_SIZE, source.length - start)
-        # Reading has authenticated encrypted data.
+        # A slice with a salt is encrypted. It has no checksums, and decrypting it has already verified it.
         if source.objects is not None and not source.salt:
             # The slice has a checksum of 4 bytes for each piece. Compare those from this object's first piece on.
             is_intact &= source.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)

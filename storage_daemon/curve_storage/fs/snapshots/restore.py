@@ -3,6 +3,10 @@
 Within one file system the objects are shared, and into another one they are copied. Before they start, all functions
 raise OutOfRange if the content exceeds the target's limits, NoSpace if the file system or its store has no room for it,
 and AlreadyExists if the name is taken. A directory that an earlier call with the same source has created is accepted.
+
+Each new directory records its *origin*, a string that names its source. That is how a repeated call recognizes its own
+earlier result. A snapshot has one *tree* for each quota directory, and in a snapshot of a whole file system the first
+tree has the files outside all of them. A tree's metadata is read as *pages* of items.
 """
 
 from __future__ import annotations
@@ -199,13 +203,15 @@ async def _restore_trees(
         )
     jobs: list[_Job] = []
     for tree in others:
-        # The ID keeps a repeated clone from combining directories of two points in time.
+        # A repeated clone takes a new snapshot. Its ID is part of the origin, so that the call fails instead of
+        # combining directories from two points in time.
         other = Target(f"{target.name}-{os.fsdecode(tree.name)}")
         other_origin = f"{origin}@{snapshot.id:x}"
         if not await is_restored(into, other, other_origin):
             jobs.append(_Job(other, tree, other_origin))
     # The target itself comes last, because its existence shows that everything has been restored.
     jobs.append(_Job(target, main, origin))
+    # Without a reader, the objects are shared instead of copied.
     read = None if into.filesystem.id == source.filesystem.id else object_copier.reader_of(source)
     await check_fits(into, target, [job.tree for job in jobs], copy=read is not None)
     for job in jobs:
@@ -262,6 +268,8 @@ async def _build(
 
 async def _attach(metadata: MetadataClient, command: FinishRestore) -> Reply:
     """Give a complete directory its name. The reply has EEXIST if any partition uses that name."""
+    # Names in the root must be unique across all partitions, so the name is first assigned to this directory's
+    # partition. EREMOTE means that another client has undone the assignment since, and both steps are repeated.
     while await referrals.assign_name(metadata, command.name, command.ino):
         if (reply := await metadata.execute(command.ino, command, expected=ANY_ERRNO)).errno != errno.EREMOTE:
             return reply

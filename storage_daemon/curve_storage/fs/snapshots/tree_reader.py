@@ -1,4 +1,11 @@
-"""Read a directory tree from a point-in-time view of a partition, as the items of a snapshot."""
+"""Read a directory tree from a point-in-time view of a partition, as the items of a snapshot.
+
+An *item* is an inode with its first name, a further hard link, an extended attribute, or a *slice*, the record of one
+written range of a file. Items refer to an inode by its *index*, which counts the inodes in the order in which they are
+yielded, so that a restore can assign new inode numbers. An inode is yielded before every item that refers to it.
+
+The data of an *inline* slice is in the metadata itself. The snapshot stores only a reference to it.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +106,7 @@ class TreeReader:
                     for key, entry in pairs
                 ]
                 self.partitions.update(each.ino >> INO_BITS for each in names)
+                # An entry of the root for another partition is a quota directory, which is read there as its own tree.
                 yield sorted(each for each in names if each.ino >> INO_BITS == self._view.partition)
 
     async def _read_inodes(self, names: list[_Name]) -> AsyncIterator[StoredItem]:
@@ -118,7 +126,8 @@ class TreeReader:
                 indexes[ino] = self._tree.inodes
                 pending.append(_PendingItem(ino, self._add_inode(inodes[ino], parent, name)))
         self._tree.usage.files += len(pending)
-        # Slices follow their inode directly, so that a restore usually stores each inode only once.
+        # Both `pending` and the slices are sorted by inode number, and are merged so that slices follow their inode
+        # directly. A restore then usually stores each inode only once.
         async for pairs in self._view.read(_ranges(keys.SLICE, indexes)):
             for key, value in pairs:
                 ino, _, seq = keys.unpack(key, 3)

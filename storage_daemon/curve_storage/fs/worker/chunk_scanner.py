@@ -2,6 +2,11 @@
 
 A chunk stays in the list until it would need no compaction even if it were idle. Loading its slices is expensive, so it
 is examined again only after it or its conditions have changed.
+
+A *chunk* is 64 MiB of a file. Each write adds a *slice* to it and puts it on the list. Compaction merges the slices,
+frees the *hidden* bytes that newer slices have overwritten, and moves *inline* data from the metadata to the object
+store. `policy` decides what is worthwhile, and is most thorough for an *idle* chunk, which has not been written for a
+while. A slice is *shared* if a snapshot or clone refers to it, so that rewriting it frees nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +39,10 @@ _MAX_PAUSE: Final = 2.0
 _RECHECK_SECONDS: Final = 600.0
 """Seconds after which a chunk is examined again even if nothing has changed."""
 _SHARED_RECHECK_SECONDS: Final = 10.0
-"""The same for a chunk with shared slices while space is short. Once they are not shared, writers may wait for it."""
+"""The same for a chunk with shared slices while space is short.
+
+Deleting a snapshot does not change the chunk, but can make its hidden bytes freeable, and writers may then wait for it.
+"""
 _NEAR_QUOTA_PERCENT: Final = 75
 _MAX_EXAMINATIONS: Final = 50_000
 """The most results that are remembered. Further chunks are examined in every scan."""
@@ -81,6 +89,7 @@ class ChunkScanner:
         """Record the partition's latest space usage, which determines the quota directories to compact urgently."""
         self.urgent = {each.quota_dir for each in space.directories if each.urgent}
         self._free = space.free or 0
+        # Start to move inline data at half of its limit: in one directory, or in all if the partition is that far.
         inline_limit = 0 if space.usage.inline > MAX_INLINE_BYTES // 2 else MAX_DIRECTORY_INLINE_BYTES // 2
         self._too_much_inline = {each.quota_dir for each in space.directories if each.usage.inline > inline_limit}
 
@@ -137,6 +146,7 @@ class ChunkScanner:
         inode = (await self._metadata.query(changed.ino, PeekInode(changed.ino))).inode
         if inode is None:
             return True
+        # The file is deleted, and garbage collection will free all of it.
         if not (inode.links or inode.open_unlinked or inode.trash_links):
             self._leave_alone(changed, conditions)
         # Loading the slices would recall a lease, which slows its holder down.
@@ -159,6 +169,7 @@ class ChunkScanner:
         # A snapshot must not make a tenant's writes fail, so quota is freed even if that takes space in the store.
         shared = set[int]() if wastes_quota else chunk.shared
         if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
+            # Nothing is to be done now. The chunk stays listed if there will be, once it is idle or no longer shared.
             finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
             if not finished:
                 self._leave_alone(changed, conditions, is_shared=bool(shared))
@@ -181,7 +192,11 @@ class ChunkScanner:
         return False
 
     async def _wastes_quota(self, inode: Inode) -> bool:
-        """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up."""
+        """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up.
+
+        A file is charged for its stored bytes, but at most for its size. Hidden bytes therefore cost quota only while
+        the stored bytes are below the size, or in a file with preallocated ranges.
+        """
         if inode.stored_bytes >= inode.size and not inode.preallocated:
             return False
         usage = (await self._metadata.query(inode.ino, GetUsage(inode.ino), expected=(errno.ESTALE,))).usage

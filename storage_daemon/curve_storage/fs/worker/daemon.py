@@ -1,4 +1,8 @@
-"""Run a maintainer for each file system of the cluster."""
+"""Run a maintainer for each file system of the cluster.
+
+A *maintainer* is the task that compacts one file system and frees its space. The worker also finishes *key rotations*:
+after the MDS has encrypted a file system's data key with a new master key, it copies that record to the metaservers.
+"""
 
 from __future__ import annotations
 

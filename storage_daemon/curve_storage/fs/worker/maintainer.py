@@ -1,4 +1,18 @@
-"""The periodic maintenance tasks for one file system. They run independently, so a slow one delays no other."""
+"""The periodic maintenance tasks for one file system. They run independently, so a slow one delays no other.
+
+Each partition has its own `Maintainer`. The metaservers can reach neither the object store nor each other's partitions,
+so it tells its partition how full the store is, and the *totals* of quota and space that the other partitions use. Its
+other tasks free space:
+
+- *Compaction* rewrites files without their overwritten data.
+- *Garbage collection* removes deleted files and unused objects, normally after a retention period. It is *paced*, that
+  is, slowed down in favor of applications, while space is ample, and *early*, without that period, when it is short.
+- Expired trash, deleted snapshots, abandoned restores and *orphans*, which are uploads that never became part of a
+  file, are removed.
+
+A quota directory is *urgent* if its writes will soon have to wait for that work. *Tiering* moves unchanged files to the
+cold store. A *referral* is the entry of the root directory that assigns a name to another partition.
+"""
 
 from __future__ import annotations
 
@@ -183,6 +197,7 @@ class Maintainer:
             for number, (totals, read_at) in self._readings.totals.items()
             if number != self._number and now - read_at <= _TOTALS_TTL
         }
+        # A partition remembers only briefly that the store has refused another's objects, so repeat such a report.
         is_due = others != self._reported_totals or any(each.refused_tenants for each in others.values())
         if is_due and len(metadata.partition_inos) > 1:
             await metadata.execute(self._partition_ino, ReportPartitions(others))
@@ -195,7 +210,8 @@ class Maintainer:
         metadata = self._session.metadata
         unused = await referrals.list_names(metadata, self._partition_ino)
         unused -= {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
-        # Waiting for the next round spares a creation in progress from starting again.
+        # A creation adds the referral before the directory, so release a name only if it was unused in the previous
+        # round too. Releasing it earlier would be safe, but would make the creation start again.
         for name in sorted(unused & self._unused_names):
             await referrals.release_name(metadata, name)
         self._unused_names = unused
@@ -244,7 +260,8 @@ class Maintainer:
 
     async def _collect_garbage(self) -> None:
         while True:
-            # Giving up the retention period affects readers and dumps, so it needs more reason than ending the pacing.
+            # Pacing ends as soon as the store is nearly full. Collecting early also needs little free space, because it
+            # makes readers retry and can make a metadata dump unusable.
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
@@ -277,6 +294,8 @@ class Maintainer:
         metrics.SNAPSHOTS.labels(self._name).set(len(await snapshot_list.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
+        # An object is an orphan only if its session can no longer commit it. These two steps establish that for the
+        # failed uploads of this worker, and for those of crashed ones.
         await self._compactor.report_progress(self._partition_ino)
         await orphans.end_abandoned_sessions(self._cluster, self._session, [self._partition_ino])
         # One collection covers all partitions.
@@ -286,6 +305,7 @@ class Maintainer:
         now = self._cluster.clock.monotonic()
         shortest = min(interval, _MIN_ORPHAN_INTERVAL)
         due = self._space.orphan_scan_age_ms / 1000 >= (shortest if self._space.nearly_full else interval)
+        # An interval of 0 turns the collection off. A failed one stays due, so attempts are limited separately.
         if interval and due and now >= self._next_orphan_attempt:
             self._next_orphan_attempt = now + shortest
             found = await orphans.collect(self._session)

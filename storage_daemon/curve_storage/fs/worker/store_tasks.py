@@ -1,4 +1,9 @@
-"""The worker's tasks for a file system that has several stores: drains, tiering and the metrics of each store."""
+"""The worker's tasks for a file system that has several stores: drains, tiering and the metrics of each store.
+
+A *drain* moves all objects of one store to another, so that the first can be removed. *Tiering* moves files that have
+not changed for a long time to the *cold* store, a cheaper one. The *table* lists the stores. Its version is 0 until a
+second store is added.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,8 @@ class StoreTasks:
         if not pending and table.version == self._published_version:
             return
         async with stores.administer(self._cluster, self._name) as connected:
-            # The session's clients learn of new credentials, and of the cancellation of a drain.
+            # Use the session's store clients instead of the new connection's. Only they are kept up to date during a
+            # long drain, with new credentials and with a table in which the drain was cancelled.
             admin = replace(connected, stores=self._session.stores)
             await admin.publish(table)
             self._published_version = table.version

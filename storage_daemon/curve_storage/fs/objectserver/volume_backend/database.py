@@ -2,6 +2,9 @@
 
 SQLite never blocks here. A transaction that needs a page from the volume is rolled back, and runs again once the page
 has been loaded. Atomicity and durability come from the page journal, not from SQLite's own journal.
+
+The database is the object store's *index*, which records where each object is on the volume. SQLite reaches it through
+a virtual file that reads and writes only memory.
 """
 
 from __future__ import annotations
@@ -127,7 +130,8 @@ class Database:
                     return self._attempt(work)
                 except _PageNotLoaded as missing:
                     needed.append(missing.page)
-                # Pin the page, or the pages that one transaction needs could evict each other forever.
+                # Keep the page in memory until the transaction ends. Otherwise the pages that it needs could evict each
+                # other forever.
                 self._pages.pinned[needed[-1]] += 1
                 await self._pages.load(needed[-1])
         # Corruption would tell the client that a single object is lost, so raise Unavailable.

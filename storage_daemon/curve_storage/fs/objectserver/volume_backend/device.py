@@ -105,7 +105,11 @@ class Device:
             raise self.broken.with_traceback(None)
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        """Run `work` in a task that continues even if the returned future is cancelled. Only `fail` interrupts it."""
+        """Run `work` in a task that continues even if the returned future is cancelled. Only `fail` interrupts it.
+
+        A write must not be abandoned when a client gives up, because it could then still reach the volume after its
+        blocks have been given to another object.
+        """
         if self.broken is not None:
             work.close()
             self.check()

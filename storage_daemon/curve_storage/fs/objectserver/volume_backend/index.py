@@ -2,6 +2,11 @@
 
 Each data block below the high-water mark (`end`, stored as `used_up_to`) belongs to exactly one object or one row of
 the table `free`. Blocks that are being written still count as free here, so no cleanup is needed after a crash.
+
+An *extent* is a run of consecutive blocks of the volume, and a *gap* is a free extent. A *namespace* holds the objects
+of one file system, and is called `folder` in the tables. The volume is put into use region by region, by raising the
+high-water mark. The argument `held` has the blocks that are free here but must not be allocated, for example because
+they are being written.
 """
 
 from __future__ import annotations
@@ -165,6 +170,7 @@ class Index:
         """Add an extent to the free space, and join it with the free extents directly before and after it."""
         start, count = extent
         end = start + count
+        # This finds a gap that overlaps the extent if there is one, and otherwise the nearest gap before it.
         first, length = self.free_run(end - 1)
         if first + length > start:
             raise Internal(f"cannot free {count} blocks at address {start}: some of them are already free")

@@ -8,6 +8,13 @@ Addresses and lengths are in blocks of 4 KiB. The volume is divided into stripes
 Stripes are put into use one after another, so the volume stays thinly provisioned and can grow. The backup is kept up
 to date, and is used when the superblock is unreadable. The copies are not updated. They show that a volume whose
 beginning was lost is not blank, and they preserve the key that a rebuild of the index needs.
+
+The *index* is an SQLite database that records where each object is. Its changed pages go to the *journal* first, and to
+their *home* addresses among the index pages later. A *lap* is one pass through the journal: `Layout.lap` is its length,
+and `Superblock.lap` is the ID of the current one. Each object ends with a *footer* that describes it, from which a lost
+index can be rebuilt.
+
+By default, a stripe has 1 GiB, of which 32 MiB are index pages.
 """
 
 from __future__ import annotations

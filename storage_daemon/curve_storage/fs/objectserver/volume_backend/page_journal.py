@@ -10,6 +10,11 @@ then gets a new lap ID, which invalidates all earlier records.
 
 A changed page moves through four dictionaries: it is *dirty* until a commit begins, *writing* during the commit,
 *journaled* until the lap ends, and then merely *cached*. Only a cached page may be evicted from memory.
+
+The *index* is the SQLite database that records where each object is on the volume. A page's *home address* is its
+permanent place there. The *superblock* is block 0, and the journal begins at block 1. `layout.lap` is the length of a
+lap in blocks, whereas `superblock.lap` is the lap ID. The journal is longer than a lap only so that a single large
+record fits.
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ class PageJournal:
         self._writing: dict[int, bytes] = {}
         self._journaled: dict[int, bytes] = {}
         self._journaled_count = superblock.pages
+        """The length of the index as of the last journal record. Unlike `count`, it excludes uncommitted pages."""
         self._cached: OrderedDict[int, bytes] = OrderedDict()
         self.pinned = Counter([0])
         """Pages that are never evicted. Page 0 is always pinned, because SQLite may read it in the middle of a commit.
@@ -115,30 +121,34 @@ class PageJournal:
         journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
         while (at := self._used * BLOCK_SIZE) < len(journal):
             if self._used in unreadable:
-                # The block was a header if a trailer with this lap's ID follows, or may be hidden by more damage.
+                # The next header would be in this unreadable block. If it was one, committed changes are lost, and the
+                # trailer of its record follows with this lap's ID. If the next block is unreadable too, the trailer may
+                # be hidden, so assume the worst. Otherwise the block lies after the last record and is harmless.
                 if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
                     raise self._damaged_journal()
-                # The first record may be longer than a lap.
+                # The first record may be longer than a lap, so look for its trailer in the whole journal.
                 if not self._used:
                     journal, _ = await self._device.read_around_damage(1, self.layout.journal)
                     if self._superblock.lap in bytes(journal):
                         raise self._damaged_journal()
                 return
             checksum, lap, index_pages, changed_pages = _HEADER.unpack_from(journal, at)
+            # The block is unwritten or is left over from an earlier lap, so the journal ends here.
             if lap != self._superblock.lap:
                 return
             pages_start = at + _header_blocks(changed_pages) * BLOCK_SIZE
             blocks = _record_blocks(changed_pages)
             # The checksum covers everything between itself and the trailer block.
             end = at + (blocks - 1) * BLOCK_SIZE
+            # The record is longer than the lap that was read.
             if end > len(journal):
                 length = min(self._used + blocks, self.layout.journal)
                 journal, unreadable = await self._device.read_around_damage(1, length)
             if crc32c(journal[at + 4 : end]) != checksum:
                 if unreadable.intersection(range(self._used, self._used + blocks - 1)):
                     raise self._damaged_journal()
-                # Make the next commit start a new lap. If another record were written here, a part of it could complete
-                # the torn one.
+                # The record was torn by a crash, and so was never acknowledged. Make the next commit start a new lap.
+                # If another record were written here, a part of it could complete the torn one.
                 self._used = self.layout.lap
                 return
             for n, number in enumerate(struct.unpack_from(f"<{changed_pages}I", journal, at + _HEADER.size)):
@@ -211,6 +221,7 @@ class PageJournal:
             self._waiting = []
             failure: CurveError | None = None
             try:
+                # A commit detects fencing by itself, because the write fails. Without one, a read must do that.
                 if self._dirty:
                     await self._commit()
                 else:
@@ -241,6 +252,7 @@ class PageJournal:
         try:
             if blocks > self.layout.journal:
                 raise Internal(f"cannot update the store's index: {blocks} changed blocks do not fit into its journal")
+            # A record that exceeds a lap by itself is written at the start of an empty journal.
             if self._used and self._used + blocks > self.layout.lap:
                 await self._begin_lap()
             await self._device.write(1 + self._used, _record(self._superblock.lap, count, self._writing))
@@ -260,6 +272,7 @@ class PageJournal:
         await gather_all([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
+        # This also replaces older versions of these pages, which `load` may have read from their home addresses.
         self._add_to_cache(self._journaled)
         self._superblock = superblock
         self._journaled = {}

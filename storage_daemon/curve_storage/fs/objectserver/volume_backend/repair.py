@@ -1,4 +1,10 @@
-"""Check the index against the objects' footers, or rebuild it from them. The caller must be the only writer."""
+"""Check the index against the objects' footers, or rebuild it from them. The caller must be the only writer.
+
+The *index* is the database that records each object's blocks, and the *free map* is its list of unused ones. A *footer*
+at the end of each object repeats its name, blocks and checksum. It is authenticated with a key from the *superblock*,
+so that file content cannot imitate one. A *namespace* holds the objects of one file system, and its *marker* is the
+object without which the server refuses to serve them.
+"""
 
 from __future__ import annotations
 
@@ -176,6 +182,7 @@ async def _select(device: Device, candidates: list[Footer], report: Report) -> l
     chosen: dict[tuple[int, str], Footer] = {}
     damaged: set[tuple[int, str]] = set()
     taken: list[Extent] = []
+    # `order` is the writer's epoch and a serial number, so this puts the newest object first.
     candidates = sorted(candidates, key=lambda each: each.order, reverse=True)
     for at in range(0, len(candidates), _MAX_CONCURRENT_OBJECTS):
         batch = candidates[at : at + _MAX_CONCURRENT_OBJECTS]
@@ -201,6 +208,7 @@ def _overlaps(taken: list[Extent], extent: Extent) -> bool:
 
 
 async def _read_footer(device: Device, key: bytes, at: int, block: bytes) -> Footer | None:
+    """Return the footer that ends in `block`, at the address `at`, or None. A long one begins in earlier blocks."""
     addresses = footer.earlier_addresses(key, at, block)
     if addresses is None:
         return None

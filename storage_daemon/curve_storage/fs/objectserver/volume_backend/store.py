@@ -13,6 +13,11 @@ blocks.
 
 An *extent* is a run of consecutive blocks, and a *namespace* holds the objects of one file system. A *ticket* lets a
 client read an object's blocks directly from the chunkservers.
+
+The *index* is an SQLite database on the same volume, with each object's extents and the free space. A transaction
+changes it only in memory, and `PageJournal.sync` makes that durable. The *footer* at the end of each object describes
+it, so that a lost index can be rebuilt. The volume is put into use one *stripe* at a time, each with room for index
+pages and for data. To *discard* blocks is to make them read as zeros, and discarding a whole chunk frees its space.
 """
 
 from __future__ import annotations
@@ -139,7 +144,9 @@ class VolumeObjectStore:
             self._index.add(found.namespace, found.name, found.entry)
 
         end = max(end_of(extent) for extent in found.entry.extents)
-        # Each further stripe of the volume also brings more room for the index.
+        # Put stripes into use until they contain the object. Each also brings more room for the index, so go on while
+        # that is three quarters full, as `_is_index_full` requires. If no stripe is left, a rebuild may use most of the
+        # last quarter too, because failing would leave the store unusable.
         while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
             if not await self._extend():
                 break
@@ -237,6 +244,7 @@ class VolumeObjectStore:
                         partial(self._change, partial(self._replace, namespace, name, entry))
                     )
                 except NoSpace:
+                    # The index is full. The object and its footer were written, and a rebuild must not find them.
                     await self._erase(extents)
                     raise
         except NoSpace:
@@ -253,8 +261,9 @@ class VolumeObjectStore:
     async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes | memoryview:
         entry, namespace_exists = await self._database.run(partial(self._find, namespace, name))
         if entry is None:
-            # Skip the fencing check for the probe that tests whether a mount was released. It precedes every request,
-            # and the request itself detects fencing, so waiting here too would add a round trip to each.
+            # A fenced writer's index may lack the object, so `sync` must confirm the answer. The exception is the empty
+            # read that tests whether a mount was released. It precedes every request, and the request itself detects
+            # fencing, so waiting here too would add a round trip to each.
             if length or not namespace_exists or not name.endswith(RELEASED_SUFFIX):
                 await self._pages.sync()
             if not namespace_exists:
@@ -278,6 +287,8 @@ class VolumeObjectStore:
                     )
             blocks = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
             data = copy_if_small(blocks[within : within + end - offset])
+            # The checksum covers the whole object, so only a complete read is verified. Before reporting damage, rule
+            # out that this writer was fenced and another one has reused the blocks.
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.sync()
                 raise Corruption(
@@ -286,6 +297,7 @@ class VolumeObjectStore:
                     todo="Replace the files that `curve fs fsck --data` lists",
                 )
         except Corruption as error:
+            # Without its marker object, the file system's whole store is unusable, not just one object.
             if name == MARKER_NAME:
                 raise self._device.unusable(error) from error
             raise
@@ -362,6 +374,7 @@ class VolumeObjectStore:
     def _is_index_full(self) -> bool:
         # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
         allowed = self._layout.pages(self._end) * 3 // 4
+        # The first test only avoids the query for SQLite's unused pages in the usual case.
         return self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed
 
     def _find(self, namespace: int, name: str) -> tuple[IndexEntry | None, bool]:
@@ -425,6 +438,8 @@ class VolumeObjectStore:
         extent = self._layout.next_data(end, self._device.size)
         if extent is None:
             return False
+        # A new stripe needs its copy of the superblock. Stripe 0 has the original, and a stripe that was partly used
+        # before the volume grew has its copy already.
         if end and end % self._layout.stripe == 0:
             await self._pages.begin_stripe(end // self._layout.stripe)
         await self._change(partial(self._index.extend, extent))
@@ -453,6 +468,7 @@ class VolumeObjectStore:
         return merge(chain.from_iterable(self._held.values()))
 
     async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
+        """Run writes or discards of these extents. If one fails, the extents are never allocated again."""
         try:
             await gather_all(operations)
         except BaseException:
@@ -502,6 +518,7 @@ class VolumeObjectStore:
         def unused() -> list[Extent]:
             runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
             chunks = {chunk for run, extent in runs for chunk in whole_chunks(run, extent, self._layout.chunk)}
+            # Leave out a chunk that has any held block, because a put may be writing there.
             return sorted(chunks.intersection(subtract(sorted(chunks), self._all_held())))
 
         chunks = await self._database.run(unused)

@@ -5,6 +5,10 @@ saying so would be accepted from a mount that has lost its lock on that file.
 
 A trait describes the most that a request can do. A few requests do less for some values of their fields, as a comment
 beside their traits says.
+
+A *command* changes the metadata, and a *query* only reads it. A *write lease* lets a mount change certain inodes in a
+local copy, and send the changes later from its *journal*. A *read lease* lets it answer queries from memory. A
+*maintenance session* is a maintenance worker or an administrator's tool whose commands must each run exactly once.
 """
 
 from __future__ import annotations
