@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from curve_storage.cli.terminal import console
+from curve_storage.untrusted import printable
 
 
 @contextmanager
@@ -19,5 +20,5 @@ def progress_bar(description: str) -> Iterator[Callable[[int, int], None]]:
     out = console(err=True)
     columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
     with Progress(*columns, console=out, transient=True, disable=not out.is_terminal) as progress:
-        task = progress.add_task(description, total=None)
+        task = progress.add_task(printable(description), total=None)
         yield lambda done, total: progress.update(task, completed=done, total=total or None)
