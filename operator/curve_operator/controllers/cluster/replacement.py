@@ -25,6 +25,7 @@ from curve_operator.model.replacement import NEVER_REQUESTED, Phase, Replacement
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_storage.telemetry.credentials import CredentialReport, digest
+from curve_storage.untrusted import shell_word
 
 CONDITION = "CredentialsReplaced"
 _REPORTING_APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi")
@@ -128,7 +129,10 @@ def _find_exposure(settings: ClusterSettings, observed: ObservedCluster) -> str:
         if node is not None and not any(
             taint.key == names.TAINT_COMPROMISED and taint.effect == "NoExecute" for taint in node.taints
         ):
-            return f"node {name} to be isolated: run `kubectl taint node {name} {names.TAINT_COMPROMISED}:NoExecute`"
+            return (
+                f"node {name} to be isolated: run `kubectl taint node {shell_word(name)} "
+                f"{names.TAINT_COMPROMISED}:NoExecute`"
+            )
         pods = [pod for pod in observed.credentials.pods if pod.spec.node_name == name]
         if exposing := sorted(pod.name for pod in pods if _gives_access_to_keys(settings, observed, pod)):
             return (
