@@ -1,8 +1,8 @@
 """Accept TCP connections from anyone, in such a way that no client can keep another out.
 
-A server that refuses connections beyond a limit is closed by whoever reaches that limit first. This one always accepts,
-and makes room by closing the oldest connection of the client that has the most. A connection counts from before its TLS
-handshake.
+If a server refuses connections beyond a limit, one client can shut out all others by reaching that limit. This one
+always accepts, and makes room by closing the oldest connection of the client that has the most. A connection counts
+from before its TLS handshake.
 """
 
 from __future__ import annotations

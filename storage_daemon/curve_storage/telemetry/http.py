@@ -137,6 +137,9 @@ class HttpEndpoint:
     def _reserve_slot(self, address: str) -> float:
         """Apply the per-client rate limit to an HTTP request, and return the seconds to delay its response."""
         now = time.monotonic()
+        # Each response takes the time slot after the previous one of its client. Slots may lie up to one second in the
+        # past, which allows the burst. The stored slot is limited, because a request that waits longer times out
+        # anyway, and a flood must not lock the address out for long after it has ended.
         slot = max(self._slots.pop(address, 0.0) + _MIN_RESPONSE_INTERVAL, now - 1)
         self._slots[address] = min(slot, now + _TIMEOUT)
         if len(self._slots) > _MAX_TRACKED_ADDRESSES:

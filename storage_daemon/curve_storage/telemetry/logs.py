@@ -70,6 +70,8 @@ class RateLimiter:
     def admit(self, kind: Hashable) -> int | None:
         """Count a line of some kind. Return None to drop it, or else how many were dropped since the last one."""
         now = self._now()
+        # This is a token bucket that stores only the time at which it is full again. Each line that passes moves that
+        # time on by one interval. If that would put it more than a whole burst ahead, the bucket is empty.
         refilled_at, suppressed = self._seen.get(kind, (0.0, 0))
         refilled_at = max(refilled_at, now) + self._interval
         if refilled_at > now + self._burst * self._interval:

@@ -6,6 +6,10 @@ The hosts communicate only through locks on files in the root directory, so a ho
 - `willing.lock` shows that the active host steps down on request.
 - `asking.lock` shows that a standby requests the active role.
 - `leaving.lock` shows that the active host is stopping, so that a standby should request the role.
+
+In a handover, the new host sets `asking.lock`. The active host notices that, releases `host.lock` and `willing.lock`,
+and becomes the standby. It cannot take them back while the request is set. The new host takes both and clears its
+request.
 """
 
 from __future__ import annotations
@@ -67,8 +71,9 @@ class ActiveHostLock:
         """
         if request_handover or self._leaving.is_set_by_other():
             self._handover_requested.try_set()
-        # Yield to another host that has asked first. Also, `willing.lock` is taken before `host.lock`: if another host
-        # has it, the active host does allow handovers.
+        # Yield to another host that has asked first. A host that allows handovers takes `willing.lock` before
+        # `host.lock`, and releases it afterwards. If another host has it, the active host therefore allows handovers.
+        # If this host gets it and then finds `host.lock` taken, the active host does not.
         if self._handover_requested.is_set_by_other() or (
             self._allows_handover and not self._handover_allowed.try_set()
         ):

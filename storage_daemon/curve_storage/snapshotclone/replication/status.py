@@ -1,4 +1,14 @@
-"""Describe a replication to clients. This module performs no I/O."""
+"""Describe a replication to clients. This module performs no I/O.
+
+The status has a *phase* and a message that tells the user what to do. The terms are those of `decide`:
+
+- A *point* is a snapshot of all volumes at one instant. A site's *head* is its newest complete point, and an
+  *incomplete* one is newer but lacks snapshots. The *last point* is the newest that has reached the standby.
+- An *offer* is a point that has been uploaded for the *peer*, which is the other site.
+- A demotion ends with a *final point*, for which a promotion without force waits.
+- A volume is *held* while it is attached to the replication, so that no node can use it.
+- `term` counts promotions, so the primary with the higher one was promoted last.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +36,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     phase, message = _find_phase(runner, site)
     # A site is reported as primary only once nodes can attach its volumes.
     is_releasing = site.is_held and site.desired_role == "primary"
+    # The primary decides how often points are taken, so a standby reports the interval of the primary.
     interval_source = peer if peer and (own.role, peer.role) == ("standby", "primary") else own
     status = pb.Replication(
         name=local.name,
@@ -53,6 +64,8 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     sn_by_volume = {each.volume_id: each.sn for each in snapshots.values()}
     in_newest_point = local.points[own.head].snapshots if own.head else {}
     for member in sorted(record.members, key=lambda each: each.key):
+        # A standby omits volumes that are not in its head, such as one whose first copy is incomplete. A volume that
+        # has left the replication at a standby is retained, and is listed separately.
         is_listed = not member.has_left and (own.role == "primary" or member.uid in in_newest_point)
         if (volume := local.volumes.get(member.volume_id)) is not None and (is_listed or member.is_retained):
             entries = status.volumes if is_listed else status.retained
@@ -67,6 +80,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
                 properties=volume.properties,
                 sn=sn_by_volume.get(volume.id, 0),
             )
+        # Diverged snapshots keep the writes that a forced change of role has given up.
         for each in local.diverged:
             if each.volume_id == member.volume_id:
                 status.diverged.add(
@@ -113,6 +127,7 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
     phase = pb.PHASE_REPLICATING if runner.local.record.last_point else pb.PHASE_SEEDING
     if peer is None:
         return phase, "waiting for another cluster with the same backup target to create a replication of this name"
+    # This site was promoted last, or `_find_conflict` would have reported it as superseded.
     if peer.role == own.role == "primary":
         return phase, "nothing is sent until the former primary is demoted with --force"
     if peer.role == own.role:
@@ -129,12 +144,14 @@ def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
     peer = runner.peer
     if peer is None or site.is_forced:
         return None
+    # With equal terms neither primary outranks the other, so both report the conflict.
     is_superseded = peer.role == "primary" and peer.term >= own.term
     if is_superseded and own.role == site.desired_role == "primary":
         return pb.PHASE_SUPERSEDED, (
             "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
             "you give up, and demote it with --force"
         )
+    # This standby should follow the other site, but refuses to, because that would overwrite its only copy of a point.
     if own.role == "standby" and (is_superseded or decide.find_incoming(own, peer)) and decide.find_unique(site, peer):
         return pb.PHASE_FAILING, (
             "the volumes may have writes that the other site lacks. To keep those in snapshots and follow the other "
@@ -164,6 +181,8 @@ def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
         used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
         return pb.PHASE_DEMOTING, used and f"waiting until no node uses {used}. Stop the applications"
     last = local.record.last_point
+    # The head is the final point that this site took. The demotion is over once the other site has received that point,
+    # which makes it the last point, or once force has preserved it and given it up.
     if own.head and own.head.author == own.id and own.head not in (*own.preserved, last.id if last else None):
         return pb.PHASE_DEMOTING, "waiting for the other site to receive the final point"
     return None

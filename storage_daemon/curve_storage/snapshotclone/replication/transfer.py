@@ -1,8 +1,15 @@
 """Send a point to the backup store, and receive one from it. Both continue where an earlier attempt has stopped.
 
-A point (see `decide`) travels as a chain of `Changes` objects for each volume. Each object is named after the offset at
-which it starts, and says where the next one does. If the receiver finds one damaged, it reports that in its state, and
-the sender uploads it again.
+A *point* is a snapshot of all volumes at one instant (see `decide`). The sender uploads its changes since the *base*, a
+point that both sites have, and then describes them in an *offer*. A volume that is not in the base is sent as a *full
+copy*. Volumes are identified by UIDs, which are the same at both sites.
+
+The changes of each volume travel as a chain of `Changes` objects. Each object is named after the offset at which it
+starts, and says where the next one does. If the receiver finds one damaged, it reports that in its state, and the
+sender uploads it again.
+
+The receiver *marks* each volume at the MDS with what it contains: nothing (`Empty`), a point (`AtPoint`), or an offer's
+changes up to some offset. A later attempt continues from that mark.
 """
 
 from __future__ import annotations
@@ -87,6 +94,7 @@ class Transfer:
                 check_keyring(local.context, snapshot.volume_path)
             _, key = point.label.volumes[snapshot.volume_id]
             member = local.record.active.get(uid)
+            # Snapshots can be compared only within one local volume, and the UID may have had another in the base.
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
@@ -171,8 +179,10 @@ class Transfer:
         )
         description = offer.description or local.record.description
         await local.save(replace(local.record, description=description).with_members(*members))
+        # The other site's clock may be ahead, which must not give the point a negative age.
         taken_ms = min(offer.taken_ms, int(local.context.clock.wall() * 1000))
         await local.take_point(offer.point, taken_ms, members, is_held=True)
+        # Now the volumes that the primary no longer sends can leave the replication.
         await local.retire_others(uids)
 
     async def _receive_volume(self, offer: Offer, offered: OfferedVolume, member: Member, base: Point | None) -> None:
@@ -183,6 +193,7 @@ class Transfer:
         # A full copy replaces old data as it advances. If it emptied the volume first, a failover would have to write
         # all of the last point again, for which there may be neither time nor room.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
+        # Unless an earlier attempt can be continued, first give the volume the content to which the changes apply.
         if (offset := local.find_progress(member, offer.id)) is None:
             if not is_replacing:
                 async with self._bucket.store.hold_slot(self._state):
@@ -196,7 +207,8 @@ class Transfer:
                         try:
                             changes = await self._download(offer, offered, offset)
                         except CurveError:
-                            # Otherwise a store that fails often enough would prevent all progress.
+                            # Record the progress so far. Otherwise a store that fails more often than once in
+                            # OBJECTS_PER_MARK objects would prevent all progress.
                             if count:
                                 await local.mark(member, make_receiving(offer.id, offset))
                             raise

@@ -1,14 +1,21 @@
 """The volumes and points of a replication at this site. Every operation can be repeated after an interruption.
 
-A point is a group of snapshots with a label. What a standby volume contains is recorded in its holder (see
-`curve_storage.model.standby_content`).
+A *point* is a group of snapshots with a label, one for each volume at the same instant. What a standby volume contains
+is recorded in its *holder*, which is the MDS's record of what the volume is attached to. To *mark* a volume is to
+change that content, which is one of these (see `curve_storage.model.standby_content`):
 
-The MDS changes a holder only for a request that names the previous one, and fences that one's writes. The recorded
-content therefore stays true whatever a deposed instance does, and it survives a loss of etcd.
+- `Empty`: only zeros.
+- `AtPoint`: exactly the data of a point.
+- `Receiving`: the other site's changes up to some offset, so half of a point.
+- `Reverting`: anything, while it is being returned to a point.
 
-A *member* is a volume's entry in the replication's record. A volume is *held* while it is attached to the replication
-instead of a node, as all volumes of a standby are. *Diverged* snapshots keep the writes that a forced demotion has
-given up.
+A volume is marked as `Receiving` or `Reverting` before it is written to. The MDS changes a holder only for a request
+that names the previous one, and fences that one's writes. The recorded content therefore stays true whatever a
+*deposed* instance of this service, one that has lost its leadership, still does. It also survives a loss of etcd.
+
+A *member* is a volume's entry in the replication's record, and its UID identifies it at both sites. A volume is *held*
+while it is attached to the replication instead of a node, as all volumes of a standby are. *Diverged* snapshots keep
+the writes that a forced demotion has given up.
 """
 
 from __future__ import annotations
@@ -141,6 +148,8 @@ class LocalVolumes:
                     elif DIVERGED_LABEL in each.labels:
                         diverged.append(each)
         points = [await self._read_point(group) for group in groups.values() if POINT_LABEL in group[0].labels]
+        # After a restore of the metadata, the record may not match the volumes that were just read. The manager
+        # rebuilds it and creates a new object of this class.
         if await get_restore_time(self.context) != self._restored_ms:
             raise Unavailable("the cluster's metadata was restored, and the replication is being loaded again")
         self.volumes = volumes
@@ -153,7 +162,8 @@ class LocalVolumes:
         """Return the point that a group of snapshots belongs to, with those of its snapshots that still exist."""
         label = msgspec.json.decode(group[0].labels[POINT_LABEL], type=PointLabel)
         if len(group) < len(label.volumes):
-            # A record that was recovered from labels lacks the volumes that have left.
+            # The missing snapshots may belong to volumes that have left, which a record that was recovered from labels
+            # no longer lists. Ask for the whole group before calling the point incomplete.
             group = (await self._mds.snapshots.List(snapshots_pb2.ListRequest(group=group[0].group))).snapshots
         own = [each for each in group if each.volume_id in label.volumes]
         return Point(label, {label.volumes[each.volume_id][0]: each for each in own})
@@ -164,14 +174,20 @@ class LocalVolumes:
         contents = set(map(self.content, self.record.active.values()))
         if len(contents) == 1 and isinstance(content := contents.pop(), AtPoint):
             received = content.point
-            # All volumes equal this point, even if it has no snapshots. Its exact time is then unknown.
+            # All volumes equal this point, so its data exists even if it has no snapshots, for example because the
+            # service stopped just before taking them. Its exact time is then unknown.
             last = self.record.last_point
             label = PointLabel(received, last.taken_ms if last else self.record.settings.created_ms, {})
             found.setdefault(received, Point(label, {}))
         return found[max(found)] if found and max(found) not in self.points else None
 
     async def synchronize(self) -> None:
-        """Copy the replication's record to its volumes' labels, and drop the former members that need no tracking."""
+        """Copy the replication's record to its volumes' labels, and drop the former members that need no tracking.
+
+        The labels let a restore of the metadata rebuild the record. A member that has left keeps its label while it is
+        held, so that it is still released after such a restore. It stays in the record while it is held, has snapshots
+        to delete or to report, or is reported as retained.
+        """
         members = []
         with_snapshots = {each.volume_id for each in (*self._snapshots, *self.diverged)}
         for member in self.record.members:
@@ -179,6 +195,7 @@ class LocalVolumes:
                 member = replace(member, has_left=True, is_retained=False)
             elif not member.has_left or self.content(member):
                 await self._set_label(volume, records.label_of(self.record, member))
+            # Remove the label only if it is still ours, because the volume may have joined another replication.
             elif self.record.settings.id in volume.labels.get(VOLUME_LABEL, ""):
                 await self._set_label(volume, "")
             if not member.has_left:
@@ -234,7 +251,8 @@ class LocalVolumes:
     async def open_for_writing(self, member: Member, content: StandbyContent) -> AsyncIterator[BlockVolume]:
         """Fence a standby volume's earlier writers, record `content` as what it contains, and open it for writing."""
         epoch = await self.mark(member, content)
-        # A successor that begins after this moment sees the new holder, and so knows of the writes.
+        # Write only if this instance still leads after marking. Any successor then begins later, sees the new holder,
+        # and so knows that the volume has been written to.
         await self.context.table.confirm_leadership()
         volume = await BlockVolume.open(
             self.context.cluster, volume_id=member.volume_id, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
@@ -281,6 +299,7 @@ class LocalVolumes:
 
         With `is_held`, the MDS checks that the volumes are marked as containing that point.
         """
+        # The new point supersedes an incomplete one. `decide` has made sure that no writes are lost with that.
         await self.delete_points(self.all_points.keys() - self.points.keys())
         label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
@@ -289,6 +308,7 @@ class LocalVolumes:
     async def preserve(self, point: Point) -> None:
         """Revert the volumes to a recovery point, and keep that content in snapshots that only a user deletes."""
         await self.return_to(point)
+        # Leave out the volumes that could not be reverted because they are not part of the point.
         if members := [each for each in self.record.active.values() if self.content(each) == AtPoint(point.label.id)]:
             name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
             await self._take(
@@ -304,6 +324,7 @@ class LocalVolumes:
             name=name,
             group=True,
             skip_flush=True,
+            # This exempts the snapshots from the limit on the space that snapshots may hold.
             for_backup=True,
             labels=labels,
             holder=self._holder_with(content),
@@ -331,6 +352,9 @@ class LocalVolumes:
 
     async def return_to(self, point: Point) -> None:
         """Revert the standby volumes to the content that they have in a recovery point.
+
+        A volume is normally reverted by rewriting its changed blocks, which takes space but keeps the next transfer
+        small. If its disks are too full for that, it is rolled back to the snapshot instead.
 
         Raises:
             NoSpace: A disk has become full meanwhile. The next call needs no space on it.
@@ -392,6 +416,7 @@ class LocalVolumes:
         await self.delete_stray_snapshots()
         async with self.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
             snapshot = point.snapshots[member.uid] if point else None
+            # Without a snapshot of this very volume to compare with, start from an empty volume.
             if snapshot is None or snapshot.volume_id != member.volume_id:
                 await volume.discard(0, volume.size)
             if snapshot is not None:
@@ -404,7 +429,12 @@ class LocalVolumes:
         await self.mark(member, content)
 
     async def _list_changes(self, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:
-        """Yield a volume's changes since a snapshot. The temporary snapshot is deleted first, so it takes no space."""
+        """Yield a volume's changes since the snapshot `base_sn`.
+
+        Only snapshots can be compared, so this takes a temporary one of the present content. It is deleted before any
+        change is yielded, because it would otherwise keep every block that the caller overwrites. That needs the
+        changes in memory, so a large volume is handled in rounds of `_REVERTED_CHUNKS`.
+        """
         offset = 0
         labels = {SITE_LABEL: self.record.settings.id}
         while True:
@@ -496,6 +526,7 @@ class LocalVolumes:
                 member = replace(member, has_left=True, is_retained=True)
                 await self.save(self.record.with_members(member))
                 await self.synchronize()
+            # This also finishes the members that an interrupted call has recorded as having left.
             if member.has_left and self.content(member) == Empty():
                 await self._delete_empty(self.volumes[member.volume_id])
             elif member.has_left:
@@ -504,6 +535,7 @@ class LocalVolumes:
     async def remove(self) -> None:
         """Leave the volumes usable and consistent, without points and without labels."""
         if self.record.settings.role == "standby":
+            # After an interrupted demotion, the volumes have writes that no snapshot has, so they must not be reverted.
             if self.all_points and not self.is_demotion_interrupted():
                 await self.return_to(self.all_points[max(self.all_points)])
             await self.retire_others(())
@@ -514,7 +546,12 @@ class LocalVolumes:
         await self.synchronize()
 
     def is_demotion_interrupted(self) -> bool:
-        """Return whether a demotion has marked the volumes as a new recovery point, but has not taken its snapshots."""
+        """Return whether a demotion has marked the volumes as a new recovery point, but has not taken its snapshots.
+
+        That is so if every volume is marked with a point that this site has numbered itself, and the newest of those
+        marks is newer than every point with snapshots. A point that was complete and has lost only some snapshots does
+        not count, because taking it again would hide the loss of a volume.
+        """
         contents = [self.content(each) for each in self.record.active.values()]
         points = [each.point for each in contents if isinstance(each, AtPoint)]
         own = [each for each in points if each.author == self.record.settings.id]

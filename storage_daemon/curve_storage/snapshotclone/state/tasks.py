@@ -2,6 +2,9 @@
 
 A *task* is a long operation, such as a backup or a restore, that runs as a sequence of named steps. The same table also
 stores *states*, which are the records of the background work. Every value in etcd is JSON behind a CRC-32C.
+
+The *active* instance of the snapshotclone service is the one that leads its election. Writes are *fenced*: etcd accepts
+them only while the writer still leads. A *deposed* instance has lost its leadership, and may not know it yet.
 """
 
 from __future__ import annotations
@@ -72,15 +75,20 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         step: The step to run next.
         cursor: All chunks before this index have been transferred. A verification counts pages instead.
         temporary_snapshot: Whether the task takes a snapshot of its own.
-        snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
+        snapshot: The name of the existing file system snapshot that the task backs up, or of a snapshot that the CSI
+            driver has taken in advance (reserved) to serve as its temporary one.
         full: Whether the backup uploads everything, instead of sharing data with earlier ones.
-        parents: The backups from which any attempt of this backup has taken packs.
-        has_index: Whether the backup may have written its index.
+        parents: The earlier backups whose stored data any attempt of this backup shares. Garbage collection must keep
+            that data even if they are deleted.
+        has_index: Whether the backup may have written its index, the object that makes it visible and complete.
         partial: Whether the restore writes zeros for lost data instead of failing.
-        without_index: Whether the user has accepted the loss of the whole backup, by requesting `partial` after it.
+        without_index: Whether an instant restore fills the rest of its volume with zeros, because the user has
+            requested `partial` after the backup's index was lost.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
+        flatten: Whether the REST user has asked to make the new volume independent of its source.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
-        restored_ms: When the cluster's metadata had last been restored as the task began.
+        restored_ms: When the cluster's metadata had last been restored as the task began. If that time changes, the
+            task's volume may be in use although it looks unfinished.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
         problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """
@@ -122,6 +130,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     def is_cancellable(self) -> bool:
         """Whether the task can still fail without leaving a volume that may be in use."""
         is_usable = self.kind == "clone" or (self.instant and self.volume_id)
+        # The step "publish" gives the finished volume its final path, from when on applications can use it.
         return not (self.error or is_usable or self.step in ("publish", CLEAN_UP, ENDED))
 
     @property
@@ -164,7 +173,11 @@ class TaskTable:
         await self._commit({task_id: None})
 
     async def confirm_leadership(self) -> None:
-        """Prove that no other instance has been active up to this moment."""
+        """Prove that no other instance has been active up to this moment.
+
+        It commits an empty fenced transaction. Call it before an action that cannot be fenced, such as a deletion in
+        the backup target, so that a deposed instance stops there.
+        """
         await self._commit({})
 
     async def read_state(self, name: str, kind: type[T]) -> T | None:

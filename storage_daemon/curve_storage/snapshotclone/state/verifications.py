@@ -1,7 +1,10 @@
 """Remember in etcd what the verification of backups has found.
 
-Each series has one record. A pass of the collector keeps only the damaged backups and the newest intact one in it, so
-its size does not depend on the length of a healthy history.
+A backup is verified in two ways. A *full* verification, which a user requests, decodes all its data. A *pass* is the
+daily background check, which reads a share of the stored objects and only checks their integrity.
+
+Each *series*, which is the set of backups of one volume, has one record. A pass keeps only the damaged backups and the
+newest intact one in it, so its size does not depend on the length of a healthy history.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ class Verifications:
     async def record_pass(self, series: str, time_ms: int, taken: Mapping[str, int], damaged: Collection[str]) -> None:
         """Store which of a volume's backups the periodic verification has found damaged, and the newest intact one.
 
-        `taken` has the time of each backup that it has checked.
+        `taken` has the creation time of each backup that it has checked, by ID. The results of other backups, such as
+        deleted ones, are dropped.
         """
         async with self._lock:
             earlier = (await self._load()).get(series, {})

@@ -2,6 +2,9 @@
 
 A backup shares the packs (objects with data) of its *parent*, the closest other backup of the same volume. While it
 runs, its *checkpoint* records what it has uploaded. It becomes visible when its *index* is written, which comes last.
+
+A *series* is the set of backups of one volume. The *collector* is the background task that deletes the packs that no
+backup uses. A *deposed* instance of the service has lost its leadership, and stops when it next saves its task.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ SAMPLE_BYTES = 16 * MiB
 """Each backup verifies packs of its parent until it has read this much."""
 _MAX_SAMPLED_PACKS = 16
 _MAX_LOST_UPLOADS = 3
+"""A backup fails once it has found this many times that the store has lost what it had uploaded."""
 
 Source = Callable[[TaskRun, Uploader], Awaitable[None]]
 """Adds all pages of a task's snapshot to an uploader."""
@@ -76,11 +80,13 @@ async def _upload_new_backup(source: Source, run: TaskRun, take_turn: TakeTurn) 
 
     retired_packs = await asyncio.to_thread(choose_packs_to_retire, index)
     if retired_packs:
+        # If the second pass is interrupted, the next attempt need not repeat the first.
         await uploader.write_checkpoint()
         index = await _repack(source, run, index, retired_packs, take_turn)
 
     # A store can accept an object and then lose it. The index must not promise data that is missing.
     if await run.with_retries(_find_unusable_packs, run, index):
+        # The next attempt then keeps the intact packs, and uploads only the lost content again.
         await uploader.write_checkpoint()
         raise _count_lost_upload(run)
     await run.with_retries(_write_index, run, index)
@@ -110,7 +116,8 @@ async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set
 
 async def _write_index(run: TaskRun, index: Index) -> None:
     sealer = await run.context.get_accepted_sealer()
-    # A deposed instance stops here in each attempt. Its late write would bring back a backup that was deleted since.
+    # Saving fails in a deposed instance, which therefore stops here in each attempt. Its late write would bring back a
+    # backup that was deleted since.
     await run.save(has_index=True)
     await run.context.repository.write_index(index, sealer)
 
@@ -180,7 +187,8 @@ async def _resume_checkpoint(run: TaskRun, header: BackupHeader) -> Index:
         # The active key may have changed since.
         checkpoint.header = header
         return checkpoint
-    # The collector learns of a backup from this object too, in case a listing leaves out its index.
+    # Store it although it is empty. The collector learns of a backup from this object too, and so keeps its packs even
+    # if a listing leaves out its index.
     checkpoint = Index(header)
     await run.context.write_checkpoint(checkpoint)
     return checkpoint

@@ -1,4 +1,12 @@
-"""What the steps of all tasks share: connections, the rate limit, and access to the source snapshot."""
+"""What the steps of all tasks share: connections, the rate limit, and access to the source snapshot.
+
+A *task* is a backup, restore or copy that runs as a sequence of steps. One instance of the service is *active*, and
+runs all tasks. `TermContext` lasts for one such period of leadership, and `TaskRun` for one execution of a task.
+
+Two limits apply to a task. Each transfer of data needs a *transfer slot* and is subject to the rate limit. A backup
+also needs an *upload slot* for as long as it buffers data. It holds that for one *turn*, which ends when it stores a
+*checkpoint*, the record of its progress in the backup target. See `slots` for how stuck work gives way.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +89,9 @@ class TermContext:
         self.fetches = TransferSlots(MAX_FETCHES)
         self.pages = PageCache(SHARED_PAGES)
         self.waiting_reads = 0
+        """The number of reads that are waiting for an instant restore. Background copies slow down for them."""
         self.fetched_at = float("-inf")
+        """The monotonic time at which such a read last stopped waiting."""
         self._repository = repository
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -92,6 +102,7 @@ class TermContext:
         return self._repository
 
     def lock(self, key: str) -> asyncio.Lock:
+        """Return the lock with this name. It exists only while somebody uses it."""
         return self._locks.setdefault(key, asyncio.Lock())
 
     async def get_volume(self, reference: mds_pb2.VolumeRef) -> mds_pb2.Volume:
@@ -137,11 +148,13 @@ class TermContext:
         """
         if TASK_LABEL not in labels or labels[TASK_LABEL] in self.table.tasks:
             return False
+        # An instance that has lost its leadership does not know the tasks of its successor. It raises here.
         await self.table.confirm_leadership()
         return True
 
     async def is_abandoned(self, snapshot: snapshots_pb2.Snapshot) -> bool:
         """Return whether a snapshot was reserved for a backup that has not started in time, or whose task was lost."""
+        # The absolute value also lets a snapshot expire whose time is in the future because of a wrong clock.
         age = abs(self.clock.wall() - snapshot.created_ms / 1000)
         if RESERVED_LABEL not in snapshot.labels or age < RESERVATION_SECONDS:
             return False
@@ -164,8 +177,10 @@ class TaskRun:
         self.fetch: Callable[[int, int], Awaitable[str]] | None = None
         """Serves reads while an instant restore is copying. See `Restorer.fetch`."""
         self.lost_uploads = 0
+        """How often the backup target has lost objects that this run had uploaded."""
         self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
         self._leave_turn: Callable[[], bool] | None = None
+        """While the task holds an upload slot, frees that slot for others by moving the task to a spare one."""
         self._saved_at = context.clock.monotonic()
 
     async def save(self, **changes: Any) -> None:
@@ -252,6 +267,8 @@ class TaskRun:
             async with self.within_limits(remaining[index]):
                 await move(index)
 
+        # This save also stops an instance that has lost its leadership before it writes any data. The cursor, before
+        # which all chunks are done, must not be beyond the first remaining chunk.
         await self.save(done_bytes=done, total_bytes=total_bytes, cursor=min([self.task.cursor, *indexes[:1]]))
         for start in range(0, len(indexes), width):
             batch = indexes[start : start + width]
@@ -265,6 +282,7 @@ class TaskRun:
     async def take_snapshot(self) -> None:
         """Take the task's temporary snapshot, unless the task already has a snapshot."""
         source = self.task.source
+        # `sn` is the number of the snapshot, and is 0 until there is one.
         if source.sn:
             return
         request = snapshots_pb2.CreateRequest(

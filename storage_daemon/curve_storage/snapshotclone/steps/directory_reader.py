@@ -2,6 +2,11 @@
 
 The backup has two streams (see `store.directory_format`). This module reads the items of the metadata stream in order,
 and gives each extent among them the next bytes of the data stream.
+
+An *item* is an inode, a further name, an extended attribute or an *extent*, which is a range of a file. Each stream is
+stored as *pieces*, the units that can be downloaded and verified. The word page has two meanings. A `Page` of the
+backup's index lists pieces. The pages that this module yields are batches of items, each of which the restore sends to
+the metaservers as one command.
 """
 
 from __future__ import annotations
@@ -67,7 +72,10 @@ class DirectoryReader:
         await self._downloads.cancel_and_wait()
 
     async def check(self) -> SnapshotTree:
-        """Check all metadata against the totals in the index, and return the description of the tree."""
+        """Check all metadata against the totals in the index, and return the description of the tree.
+
+        The restore has checked quota and space against those totals, and a forged backup must not get more than that.
+        """
         totals = TreeTotals()
         declared = self._declared
         async for items in self._read_items():
@@ -101,7 +109,8 @@ class DirectoryReader:
                         self._directories[item.index] = item
                 self._page.add(item, await self._take(item) if isinstance(item, Extent) else b"")
         yield self._page.items
-        await run.save()  # A deposed instance stops here, before the directory gets its name.
+        # An instance that has lost its leadership fails to save, and so stops before the directory gets its name.
+        await run.save()
 
     async def read_object(self, item: TreeSlice, block: int) -> bytes:
         """Return the data of a slice in the page that was yielded last. Such a slice has only one block."""
@@ -171,7 +180,8 @@ class DirectoryReader:
         async def lose(page: Page, error: Corruption) -> list[_Span]:
             return [_Span(page.size, error)]
 
-        # Repeating the whole step after an outage would discard everything that has been restored so far.
+        # Retry each request here. Repeating the whole step after an outage would discard everything that has been
+        # restored so far.
         for page in (each for each in self.backup.index.pages if each.content is content and each.size):
             try:
                 pieces = await self._run.with_retries(self.backup.list_pieces, page)

@@ -2,6 +2,10 @@
 
 Each step can be repeated after an interruption at any point. An upload continues where it was. A restore starts again,
 because its hidden directory belongs to a maintenance session, after whose end the maintenance worker removes it.
+
+A *maintenance session* is this service's access to a file system's metadata and objects. A backup reads a snapshot of
+the directory, whose ID is the header's `sn`. `Packer` divides the snapshot into *pieces* of data and *pages* that group
+them. A data piece consists of *parts*, which are ranges of the *slices* in which files store their data.
 """
 
 from __future__ import annotations
@@ -89,6 +93,7 @@ async def describe_source(context: TermContext, path: str, snapshot_name: str) -
         )
     async with admin_access(context.cluster, filesystem) as (grant, metadata):
         if not snapshot_name:
+            # This raises if the directory does not exist.
             await quotas.get(metadata, filesystem, directory)
         elif snapshot := await catalog.find(metadata, snapshot_name):
             header = _with_snapshot(header, snapshot)
@@ -143,6 +148,7 @@ async def upload(run: TaskRun) -> None:
 async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Add the pages of the task's directory in its snapshot."""
     source = run.task.source
+    # If the user has named an existing snapshot, this is its name. Pinning keeps it readable even if it is deleted.
     name = run.temporary_snapshot_name
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
@@ -193,7 +199,7 @@ class _PieceReader:
         try:
             results = await gather_or_cancel(map(self._read_group, parts_by_object.values()))
         except Corruption:
-            # In the wrong store, every object would seem to be lost.
+            # In the wrong store, every object would seem to be lost. Report that cause instead, if it applies.
             await self._session.stores.check_all()
             raise
         except TimeoutError:
@@ -287,6 +293,7 @@ async def fill(run: TaskRun) -> None:
     target = _target_of(task.target)
     origin = restore.origin_of("backup", task.source.id)
     async with _open_session(run.context, task.target.path) as session:
+        # The directory records its origin, by which a repeated step recognizes that it has finished already.
         if not await restore.is_restored(session, target, origin):
             async with await _open_backup(run) as reader:
                 if not task.partial:

@@ -6,6 +6,11 @@ and ends only when it is complete or the volume is purged.
 
 A backup stores a volume as *pieces* of PIECE_BYTES, which are numbered by their offset and grouped into *pages* (see
 `store.format`). A background copy restores all of them. A read that needs a piece earlier has it *fetched* first.
+
+A block is *unrestored* until it is first written, and a client that reads one asks this service to fetch it. A *fill*
+is a write that changes only unrestored blocks, so it never overwrites the application's data. A piece is *lost* if the
+backup has no intact copy of it. It stays unrestored, unless the user has requested a *partial* restore, which fills it
+with zeros.
 """
 
 from __future__ import annotations
@@ -55,7 +60,10 @@ _POLL_SECONDS = 0.25
 _FETCHES_PER_VOLUME = 8
 """How many of the service's downloads for waiting reads one volume may occupy."""
 _FRESH_SECONDS = 1.0
-"""A piece that was restored this recently is not downloaded again, because the read probably failed before that."""
+"""A request for a piece that was restored this recently is not served by another download.
+
+The read behind that request has probably failed just before the piece arrived, and only needs to be repeated.
+"""
 _MAX_REMEMBERED_PIECES = 4096
 _PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
 _PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
@@ -88,6 +96,7 @@ async def create(run: TaskRun) -> None:
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )
+    # Only the segments in which the backup has data are allocated and must be filled.
     bitmap = _encode_segments({page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages})
     try:
         request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
@@ -183,6 +192,7 @@ class Restorer:
 
     def __init__(self, run: TaskRun) -> None:
         self.damage: TaskError | None = None
+        # The piece to which `damage` refers. Restoring it after all clears the error.
         self._damaged_piece = -1
         self._run = run
         self._context = run.context
@@ -194,7 +204,8 @@ class Restorer:
         self._download_of: dict[int, asyncio.Task[Losses]] = {}
         self._fetch_slots = asyncio.Semaphore(_FETCHES_PER_VOLUME)
         self._fetch_state = TransferState(is_urgent=True)
-        # When each piece was restored for a read, since the copy last asked the copysets.
+        # When each piece was restored for a read, since the copy last asked the copysets what is unrestored. The copy
+        # skips these pieces. Forgetting an entry only costs a download.
         self._fetched_at: dict[int, float] = {}
         # The pieces with which recent reads would continue if they are sequential.
         self._expected: deque[int] = deque(maxlen=16)
@@ -286,6 +297,7 @@ class Restorer:
                 if not await self._copy_pass(indexes):
                     return
             except CurveError as error:
+                # The copy has made progress since the previous error, so the pauses start short again.
                 if run.waiting is None:
                     backoff = Backoff(0.2, 30.0)
                 run.waiting = TaskError.of(error)
@@ -466,7 +478,8 @@ class Restorer:
         length = len(numbers) * PIECE_BYTES
         ranges = list(nonzero_ranges(data))
         await gather_or_cancel(self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges)
-        # A fill leaves restored blocks alone, so one request after the data covers all the gaps between it.
+        # A fill leaves restored blocks alone, so one request for the whole range zeroes just the gaps. It must come
+        # after the data, which could no longer be written afterwards.
         if ranges != [(0, length)]:
             await self._writer.fill_zeros(offset, length)
 

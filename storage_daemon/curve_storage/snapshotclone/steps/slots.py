@@ -2,6 +2,9 @@
 
 `Slots` limits how much work runs at a time, and moves stuck work out of the way. `TransferSlots` builds on it: a
 transfer counts as stuck once it is late, and the transfers of other tasks wait while urgent ones are moving.
+
+*Urgent* tasks are those that create a volume or directory, such as restores. A task whose last transfer was *late*
+counts as stuck until one of its transfers completes in time.
 """
 
 from __future__ import annotations
@@ -101,8 +104,10 @@ class TransferSlots:
 
     def __init__(self, count: int) -> None:
         self._slots = Slots(count, spare=2 * count, retry=count)
+        # Other transfers wait in line, so that all of them together get one turn for each URGENT_PER_OTHER.
         self._giving_way = asyncio.Lock()
         self._urgent: dict[object, TransferState] = {}
+        """The urgent transfers that are waiting or running, each with the state of its task."""
         self._urgent_completed = 0
         self._urgent_until = 0.0
         self.completed = 0
@@ -137,6 +142,7 @@ class TransferSlots:
                     timer.cancel()
         finally:
             self._urgent.pop(key, None)
+        # Only a transfer that has succeeded gets here, so a failed one does not clear the task's lateness.
         state.is_late = is_late
         self.completed += 1
         note_progress()

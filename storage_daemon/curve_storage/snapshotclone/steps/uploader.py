@@ -3,8 +3,17 @@
 A source is read only where its identity has changed, and what was read is uploaded only where its hash has changed.
 The same code serves volumes and directories, which differ only in how they divide a snapshot into pages and pieces.
 
-`store.format` defines pages, pieces, packs, identities and hints. The *parent* is the earlier backup whose packs this
-one shares. A *checkpoint* is an index of what has been uploaded so far, from which a later attempt continues.
+A *piece* is a unit of content, and its *digest* is its SHA-256. A *page* is a group of pieces, whose list (its
+*listing*) is stored like a piece. Stored pieces are concatenated into objects called *packs*. The *identity* of a piece
+or page of the source is known without reading it, and changes whenever its content may have changed. A stored *hint*
+ties an identity to a digest, and begins with a short *lookup* value by which it is found. See `store.format`.
+
+The *parent* is the earlier backup whose packs this one shares. A *checkpoint* is an index of what has been uploaded so
+far, from which a later attempt continues. Work is avoided at three levels:
+
+1. A page whose identity matches a stored hint is shared whole.
+2. In any other page, a piece whose identity matches a hint in a similar page is shared without being read.
+3. A piece that was read is shared if its digest is known. Only the remaining ones are uploaded.
 """
 
 from __future__ import annotations
@@ -47,6 +56,7 @@ _NEIGHBOUR_PAGES = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DA
 _MIN_USED_SHARE = 0.5
 """A pack counts as mostly unused if the backup uses less than this share of it."""
 _REWRITTEN_SHARE = 0.01
+"""The share of its size that a backup may upload again to retire packs, on top of as much as its new data."""
 _TOLERATED_WASTE = 0.25
 """The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
 
@@ -76,6 +86,7 @@ class _Neighbourhood:
         """Move to the new backup's next page, and return the parent's pages near it."""
         # If the parent lacks this key, the page probably replaces the one after the previous match.
         self._position = self._positions.get(key, min(self._position + 1, len(self._pages) - 1))
+        # The pages of a volume have fixed offsets, so only the page with the same key can have matching pieces.
         if not self._reach and key not in self._positions:
             return []
         return self._pages[max(0, self._position - self._reach) : self._position + self._reach + 1]
@@ -192,9 +203,11 @@ class Uploader:
 
     async def write_checkpoint(self) -> None:
         """Upload everything that has been added, and record it so that a later attempt does not repeat it."""
+        # Nothing has been stored since the last checkpoint. Pages that were shared whole cost nothing to repeat.
         if not self._recent:
             return
         pages = list(self._index.pages)
+        # An error has interrupted a page. Keep its finished pieces for the next attempt.
         if (current := self._current) is not None:
             pieces = [current.pieces[position] for position in sorted(current.pieces)]
             pages.append(self._add_page(current.source, pieces, is_complete=False))
@@ -260,6 +273,7 @@ class Uploader:
                     stored = await self._store(source.content, sources, await read(sources), known)
                     pieces.update(zip(batch, stored, strict=True))
                 await self._send()
+                # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
                 await self._run.advance(0)
 
         self._current = _PageInProgress(source, pieces)
@@ -280,6 +294,7 @@ class Uploader:
         def find(digest: bytes) -> Piece | None:
             """Return a stored piece with this content that can be shared. Zeros need no copy."""
             old = self._recent.get(digest) or known.by_digest.get(digest)
+            # Metadata must not share a piece that has only one copy, nor data one that has two.
             if old is not None and len(old.blobs) in (0, copies) and self._can_share(old):
                 return old
             return None
@@ -310,7 +325,11 @@ class Uploader:
         return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))
 
     def _add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
-        """Add a piece to a data pack, or each of its two copies to another list pack."""
+        """Add a piece to the open packs, and return the location of each copy.
+
+        Data has one copy, in a data pack. Listings and file metadata have two, in separate list packs, so that the loss
+        of one object cannot take both.
+        """
         kind = format.DATA_PACK if copies == 1 else format.LIST_PACK
         blobs = []
         for copy in range(copies):

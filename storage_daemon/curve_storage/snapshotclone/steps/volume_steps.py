@@ -3,6 +3,12 @@
 The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
 staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. Late writes are fenced
 like those of any previous writer.
+
+A *deposed* instance of the service has lost its leadership, but may still be running a step. To *publish* the volume is
+to give it its final path. A backup stores a volume as *pieces* of PIECE_BYTES, which *pages* list by ranges of
+VOLUME_PAGE_BYTES. The task's *cursor* is the first chunk that remains to be written.
+
+`clone` and `flatten` serve the lazy clones of the REST interface instead. The MDS makes those, so they are not staged.
 """
 
 from __future__ import annotations
@@ -192,7 +198,8 @@ async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:
 async def _open_staged(run: TaskRun) -> AsyncIterator[BlockVolume]:
     """Open the staged volume. Write to it only within `TaskRun.transfer`.
 
-    That begins with a commit. A successor can therefore only attach later, and so fences this epoch.
+    That method first saves the task, which succeeds only while this instance leads. A successor therefore attaches the
+    volume after this instance has done so, and fences its writes.
     """
     epoch = await _take_over(run, "writer")
     try:
@@ -228,6 +235,10 @@ async def _take_over(run: TaskRun, role: TaskRole) -> int:
 
 
 async def _fence_and_release(run: TaskRun) -> None:
+    """Fence all writers of the staged volume, including this term's own, and leave it detached.
+
+    The MDS fences only when the holder changes, which is why this attaches the volume in another role first.
+    """
     await _take_over(run, "fence")
     await run.context.mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=_staged(run.task)))
 
@@ -239,6 +250,8 @@ async def publish(run: TaskRun) -> None:
     namespace = run.context.mds.namespace
     by_id = mds_pb2.VolumeRef(id=run.task.volume_id)
     volume = await run.context.get_volume(by_id)
+    # Otherwise an earlier attempt has renamed the volume already. If somebody has moved the staged volume to the trash,
+    # `original_path` matches, and the requests below fail the task with NotFound.
     if staged.path in (volume.path, volume.original_path):
         await _fence_and_release(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
@@ -246,6 +259,7 @@ async def publish(run: TaskRun) -> None:
             mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
         )
         if target.replaces:
+            # This deletion names a volume by its ID, so the staging path does not protect it from a deposed instance.
             await run.context.table.confirm_leadership()
             with suppress(NotFound):
                 replaced = mds_pb2.VolumeRef(id=target.replaces)
@@ -262,6 +276,7 @@ async def publish(run: TaskRun) -> None:
 async def clean_up(run: TaskRun) -> None:
     """Delete the temporary snapshot and any volume that remains at the staging path."""
     await run.delete_temporary_snapshot()
+    # The volume at the staging path may be in use. See `_check_not_rolled_back`.
     if await get_restore_time(run.context) != run.task.restored_ms:
         return
     with suppress(NotFound):
@@ -280,6 +295,7 @@ async def clone(run: TaskRun) -> None:
         reply = await run.context.mds.snapshots.Clone(request)
     except FullCopyRequired as error:
         await run.save(kind="copy", step="snapshot", temporary_snapshot=True)
+        # Aborted is retried, so the runner continues with the step that was just saved.
         raise Aborted(f"the task continues as a full copy, because {error.what}") from error
     await run.save(volume_id=reply.volume.id)
 

@@ -1,4 +1,9 @@
-"""Read any part of a backup, verified and decrypted."""
+"""Read any part of a backup, verified and decrypted.
+
+A backup's *index* lists *pages*, and each page lists *pieces* of data with their SHA-256 *digests*. A stored copy of a
+piece is a *blob*, which is a range of an object called a *pack*. The backups of one volume, a *series*, share packs.
+See `format`.
+"""
 
 from __future__ import annotations
 

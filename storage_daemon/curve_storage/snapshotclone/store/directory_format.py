@@ -103,6 +103,9 @@ class TreeTotals:
 
     It also checks their sizes and indexes. The metaserver checks names and file types when it applies them.
 
+    The quota charges a file for its preallocated ranges and for its data outside them, but not for holes. For example,
+    a file of 10 MiB with the first 4 MiB preallocated and an extent from 3 to 6 MiB is charged 4 + 2 MiB.
+
     Attributes:
         usage: The quota that the restored directory will use.
         data_bytes: The length of all extents.

@@ -12,6 +12,10 @@ The data of a file is divided in three steps:
    own. Shorter runs, such as small files, are packed together.
 
 None of the cuts depends on how slices store the content, so compaction and tiering move none of them.
+
+A *piece* is the unit that a backup stores and shares, and a *page* is a group of pieces that can be shared as a whole.
+The *identity* of either changes whenever its content may have changed, and is known without reading the data. A *slice*
+is one write to a range of a file, as the file system stores it.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ class _PageGrouper:
         self._pieces.append(piece)
         self._weight += weight
         is_too_heavy = self._weight >= 4 * _PAGE_WEIGHT
+        # The limit ends a page for which no hash does. Such a cut depends on what came before it, but is rare.
         if is_too_heavy or _is_boundary(key >> 32, weight, _PAGE_WEIGHT):
             yield from self.end_page()
 

@@ -1,4 +1,8 @@
-"""Turn the items and data of a directory's backup into what a restore sends to the metaservers, without I/O."""
+"""Turn the items and data of a directory's backup into what a restore sends to the metaservers, without I/O.
+
+An *item* is an inode, a further name, an extended attribute or an *extent*, which is a range of a file in the backup. A
+*slice* is such a range as the file system stores it: either *inline*, with its data in the metadata, or as an object.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ class PageBuilder:
         if self._reserve_inline(extent):
             file_slice = Slice(extent.offset, extent.length, data=data)
         else:
+            # The object has no real name yet. The restore gets its data from `objects` by this number, and uploads it.
             objects = SliceObjects(0, len(self.objects), encode_checksums(data))
             file_slice = Slice(extent.offset, extent.length, objects)
             self.objects.append(data)

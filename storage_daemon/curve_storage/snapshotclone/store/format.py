@@ -8,6 +8,15 @@ SHA-256. Pages and pieces are stored as *blobs* in larger objects, the *packs*, 
 - The *identity* of a piece or page of the source changes whenever its content may have changed, and is known without
   reading it. A stored *hint* ties an identity to a hash, so that the next backup can skip what is unchanged.
 - An index is stored as a chain of sealed *sections*: the header, and then the records of its packs and pages.
+- To *seal* data is to encrypt and authenticate it or, in a *plain* backup, only to add a checksum. A sealed section is
+  an *envelope*, which names its key and can be opened only with the *purpose* for which it was sealed.
+- A *checkpoint* is the index of an unfinished backup, from which a later attempt continues.
+
+IDs are composed of these parts, with their lengths in bytes:
+
+    backup, written as a UUID:  uploader (8, random)  series (8)
+    attempt:                    uploader (8)          random (4)
+    pack:                       kind (1)              attempt (12)   number (4)
 """
 
 from __future__ import annotations
@@ -56,6 +65,7 @@ _LENGTH: Final = struct.Struct("<I")
 _ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 DATA_PACK: Final = b"p"
 LIST_PACK: Final = b"l"
+"""The kind of pack for what is stored twice: the lists of pieces, and file metadata."""
 
 PackId = Annotated[bytes, Meta(min_length=17, max_length=17)]
 """DATA_PACK or LIST_PACK, 12 bytes that identify the attempt that wrote the pack, and its number in that attempt."""
@@ -64,7 +74,11 @@ Role = Literal["index", "checkpoint"]
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a backup. The fields are those of `Backup` in backups.proto."""
+    """The description of a backup. The fields are those of `Backup` in backups.proto.
+
+    `sn` is the number of the snapshot that was backed up. `filesystem` is empty unless the source is a quota directory.
+    `key` names the keyring's key that seals the index, and is empty for a plain backup.
+    """
 
     id: str
     name: str = ""

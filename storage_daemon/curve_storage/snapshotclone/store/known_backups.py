@@ -1,6 +1,9 @@
 """Remember which backups a store has, and their descriptions, without I/O. A store can have hundreds of thousands.
 
 A backup's *description* is the header of its index. A *series* is the set of backups of one volume.
+
+The *index* is the object that makes a backup complete. Every known backup is in exactly one of `_unread`, `headers` and
+`refusals`. To change its state, a method first calls `invalidate`, which returns it to `_unread`.
 """
 
 from __future__ import annotations

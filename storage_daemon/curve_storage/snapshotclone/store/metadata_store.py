@@ -5,6 +5,10 @@ backups of a cluster, so that no clock decides which one is restored or deleted.
 
 A manifest is called `TAG-SERIAL-RANDOM`, where the tag is a hash of the cluster's ID. The names of its parts add a dot
 and a number.
+
+To *seal* an object is to add a checksum or, with a keyring, to encrypt and authenticate it. The etcd snapshot contains
+the *data keys* of encrypted volumes and file systems, which are themselves encrypted with *master keys* from the
+keyring. A restore therefore needs those too.
 """
 
 from __future__ import annotations
@@ -34,7 +38,10 @@ _MANIFEST_BYTES: Final = 4 * KiB
 _DELETE_BATCH: Final = 500
 _MAX_SERIAL: Final = 10**18 - 1
 _MAX_SERIAL_STEP: Final = 10**9
-"""Anybody can add a name to the store, so one that is further ahead must not use up the serial numbers."""
+"""How far an unreadable backup may be ahead of the newest readable one and still raise the next serial number.
+
+Anybody with access to the store can add a name, which must not be able to use up the serial numbers.
+"""
 _OBJECT: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<serial>[0-9]{8,18})-[0-9a-f]{8}(?P<part>\.[0-9]+)?")
 
 
@@ -257,6 +264,7 @@ class MetadataStore:
         """Return a sealed message, and the name of its key."""
         unseal = partial(self._get_sealer().unseal, purpose=_purpose_of(name))
         try:
+            # `limit` applies to the message. The object can be larger, if it is sealed and does not compress.
             data = bytes(await within(self._timeout, self._store.get(name, 0, 2 * limit), self.where))
             message, key = await asyncio.to_thread(unseal, data)
             return await asyncio.to_thread(format.decompress, message, limit), key

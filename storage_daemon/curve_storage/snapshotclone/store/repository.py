@@ -4,7 +4,9 @@ An object store cannot fence a deposed instance, so the layout makes its late re
 a random ID of the attempt that wrote it. It is therefore never written with other content, and never used again after
 it has become garbage.
 
-`format` defines indexes, pages, pieces, blobs and packs. The layout of the store is:
+A *deposed* instance of the service is one that has lost its leadership. A backup's *index* lists *pages*, which list
+*pieces* of data. A stored copy of a piece is a *blob*, a range of an object called a *pack* (see `format`). A
+*checkpoint* is the index of an unfinished backup. The *collector* deletes unused packs. The layout of the store is:
 
 - `index/ID`: the index of each complete backup.
 - `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, and the collector's
@@ -140,7 +142,16 @@ class Repository:
             await (self.check_listing() if self._has_large_listing else asyncio.shield(listing))
 
     def _renew_listing(self) -> asyncio.Task[None] | None:
-        """Start a listing if one is due, and return it if the previous one has expired."""
+        """Start a listing if one is due, and return it if the previous one has expired.
+
+        A listing of all indexes takes one request for each 1,000 backups, so its result is reused:
+
+        - Until `_listing_due`, the cache is used as it is.
+        - Until `_listing_expires`, it is still used, while a new listing runs in the background.
+        - After that, the caller must wait for the new listing.
+
+        With fewer than 1,000 backups both periods are zero, so every call waits for a listing.
+        """
         if (now := asyncio.get_running_loop().time()) < self._listing_due:
             return None
         if self._listing is None or self._listing.done():
@@ -215,6 +226,7 @@ class Repository:
             self.known.invalidate(backup_id)
             _report(error)
             raise
+        # The index could be read after all, so the cached error is outdated.
         if backup_id in self.known.refusals:
             self.known.invalidate(backup_id)
         return index

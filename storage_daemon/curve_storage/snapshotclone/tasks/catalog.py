@@ -2,6 +2,10 @@
 
 A backup's *description* is the header of its index. A *series* is the set of backups of one volume. While a task
 creates or deletes a backup, the task's record says what state the backup is in, whatever the store lists.
+
+A backup's task has the ID of the backup. A backup is *changing* while its task decides its state: while it is running,
+has failed, or is being deleted or has just been. The *tag* of a name is a short hash that is part of the backup's ID,
+and so is known even if the description is unreadable.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ def task_state(task: Task) -> pb.State.ValueType:
 def _backup_state(task: Task) -> pb.State.ValueType:
     """Return the state of the backup that a task creates or deletes."""
     if task.kind == "delete":
+        # A deletion that has failed leaves the backup complete.
         return pb.STATE_DONE if task.error else pb.STATE_DELETING
     return task_state(task)
 
@@ -172,6 +177,8 @@ class Catalog:
         newest = _NewestOfEachKind(verified)
         for key, task in tasks.items():
             newest.consider(key, task)
+        # The candidates are the backups that were just read, those with a verification result, and two per series. A
+        # damaged index is not cached, so it appears only in `fresh`.
         keys = [*fresh, *verified]
         for series in known.by_series:
             # Of the unverified and of the unreadable backups, one each is enough.
@@ -207,6 +214,7 @@ class Catalog:
             found = [
                 each for each in await self.list_backups(name=name) if (each.volume_path, each.name) == (path, name)
             ]
+            # A failed or deleted backup frees its name, so it is returned only if no other one has that name.
             found = [each for each in found if each.state in (pb.STATE_RUNNING, pb.STATE_DONE)] or found[:1]
         else:
             raise InvalidArgument(

@@ -2,6 +2,10 @@
 
 A backup's task has the backup's ID, and so has the task that later deletes it. All other tasks have random IDs. `sn` is
 the number of a snapshot, and is 0 while the task has not taken its own yet.
+
+A *series* is the set of backups of one volume. A backup's *index* is the object that describes it, and its header has
+the backup's name, so a backup without a name is one whose index is unreadable. An *instant* restore creates a usable
+volume first, and copies the data afterwards. A *partial* restore writes zeros for data that is lost.
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ from curve_storage.untrusted import shell_word
 
 _MAX_NAME_BYTES = 255
 _MAX_RECORD_BYTES = format.MAX_HEADER_BYTES // 2
+"""The limit on a task's record, which ensures that the backup's description fits into the header of its index."""
 _START_TIMEOUT_SECONDS = 20.0
 
 
@@ -109,6 +114,7 @@ class Manager:
             source, created_ms = await self._describe_source(request.volume, request.sn)
         check_encrypted(source, self.context.repository)
         subject = request.directory or source.volume_id
+        # The random part of the ID ends with a hash of the name, so that a backup can be found without reading it.
         tag = name_tag(name)
         backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
         series = format.series_of(backup_id)
@@ -128,6 +134,7 @@ class Manager:
                         full=request.full,
                     )
                 )
+            # A request that names no snapshot matches any backup of this name.
             elif source.sn not in (0, existing.sn):
                 raise AlreadyExists(
                     "a backup of another snapshot has this name",
@@ -146,6 +153,7 @@ class Manager:
         backup = await self.catalog.find(reference)
         # An instant restore that has lost its task still needs the backup, and must be found by the check below.
         await self.resume_restores()
+        # `_submit` takes the same lock, so no task can start to read the backup between the check and the deletion.
         async with self.context.lock(f"use of {backup.id}"):
             for task in self.runner.list_tasks():
                 if task.source.id == backup.id and task.id != backup.id and not task.ended:
@@ -201,6 +209,7 @@ class Manager:
                 try:
                     await self.context.repository.read_index(backup_id)
                 except (NotFound, Corruption):
+                    # The whole backup is lost. Only a request made after that may accept it, not an earlier `partial`.
                     return await self.runner.redirect(task.id, partial=True, without_index=True)
                 return task if task.partial else await self.runner.redirect(task.id, partial=True)
         return None
@@ -373,6 +382,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
     """Return what must be equal for a request to count as a repetition."""
     source = task.source
     target = task.target
+    # The number of a temporary snapshot was not part of the request, and a repetition has none yet.
     sn = 0 if task.temporary_snapshot else source.sn
     settings = target.size, target.max_files, target.pool, target.owner, task.encrypts_target
     return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant

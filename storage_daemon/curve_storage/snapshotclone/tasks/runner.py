@@ -2,6 +2,11 @@
 
 A step that fails for a temporary reason, such as an unreachable or full store, is retried until `supervisor` stops the
 task. Any other error fails the task. In both cases the task ends with a step that removes what it no longer needs.
+
+The tables below list the steps of each kind of task. A step may be interrupted anywhere and is then run again, so each
+must be repeatable. A *deposed* instance has lost its leadership, but its last requests may still arrive and, for
+example, create a snapshot. The record of an ended task is therefore kept for a while, and its clean-up is repeated when
+the record expires.
 """
 
 from __future__ import annotations
@@ -70,6 +75,7 @@ DIRECTORY_STEPS: Mapping[Kind, Steps] = {
 }
 """The same for the tasks that concern a quota directory."""
 INSTANT_STEPS: Steps = {"create": instant_restore.create, "fill": instant_restore.fill}
+"""The steps of a restore whose volume is usable at once, while its data is copied in the background."""
 
 _UNFINISHED = scraped.gauge(
     "curve_snapshotclone_tasks", "Unfinished tasks that are running, or waiting after an error", ("kind", "state")
@@ -160,6 +166,8 @@ class TaskRunner(ScrapeCollector):
         """Store a new task and start it. Raise Overloaded if there is no room for its record."""
         count = len(self._table.tasks)
         limit = MAX_TASKS * (2 if task.kind == "restore" else 1)
+        # From MAX_TASKS on, a new task takes the place of an old record. If there is none to remove, only restores are
+        # accepted.
         if count >= MAX_TASKS and not await self._make_room() and count >= limit:
             raise Overloaded(
                 f"the snapshotclone service has too many tasks ({count})", todo="Retry when some have ended"
@@ -232,6 +240,7 @@ class TaskRunner(ScrapeCollector):
                 await self._run_step(run)
                 run.waiting = None
             except CurveError as error:
+                # The task has made progress since the previous error, so the pauses start short again.
                 if run.waiting is None:
                     backoff = Backoff(0.2, 30.0)
                 run.waiting = TaskError.of(error)
@@ -272,6 +281,7 @@ class TaskRunner(ScrapeCollector):
         """
         now = self._context.clock.monotonic()
         for task in self.list_tasks():
+            # The record of a REST user stays until that user removes it.
             if task.ended and not task.user and now - self._ended_at.setdefault(task.id, now) >= retention:
                 try:
                     await self.forget(task)
@@ -300,6 +310,7 @@ class TaskRunner(ScrapeCollector):
 
     async def _remove(self, task: Task) -> None:
         async with self._context.lock(task.id):
+            # The record may have been reused meanwhile, as that of a backup is for its deletion.
             if self._table.tasks.get(task.id) == task:
                 await self._table.remove(task.id)
                 self._ended_at.pop(task.id, None)

@@ -1,6 +1,14 @@
 """Fail the tasks that make no progress, and those whose temporary snapshot takes space that applications need.
 
 Time is counted in rounds of the supervisor, so neither a wrong clock nor a pause of the process ends a task.
+
+A snapshot keeps the data that applications overwrite, so it grows for as long as its task runs. Writes outrank the
+task, which is stopped in these cases:
+
+- It is *failing*, which means stalled after an error or a slow transfer, and its storage is nearly full.
+- Its storage is full, and its source is in use or has space that only snapshots hold.
+- Its source is in use, and will soon have its writes blocked because of its snapshots. The MDS reports such a volume as
+  *at risk*.
 """
 
 from __future__ import annotations
@@ -36,7 +44,11 @@ _WATCHED_DISK = 0.8
 NEARLY_FULL_STORE = 0.85
 """The same as NEARLY_FULL_DISK, for a file system's object store."""
 _WATCHED_STORE = 0.83
-"""Leaves time to free a snapshot before the metaservers refuse writes, which they do from NEARLY_FULL_STORE on."""
+"""The used fraction of an object store above which the space of its directories is examined.
+
+From NEARLY_FULL_STORE on, the metaservers refuse the writes of a directory that exceeds its quota together with its
+snapshots. This lower value leaves time to free the snapshot before that.
+"""
 FULL = 0.98
 """The used fraction above which even a task that makes progress must free its snapshot."""
 _FAILING_GRACE_SECONDS = 10.0
@@ -81,6 +93,7 @@ class Stall:
 
 
 def _holds_snapshot(task: Task) -> bool:
+    """Return whether a task has a temporary snapshot and is in a step that still needs it."""
     return task.temporary_snapshot and bool(task.source.sn) and task.step in ("upload", "create", "fill")
 
 
@@ -121,7 +134,11 @@ async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict
 
 
 async def takes_space(context: TermContext, volume_id: int, *, is_full: bool) -> bool:
-    """Return whether a snapshot can be in the way of writes. That of an idle volume is not, even on a full disk."""
+    """Return whether a snapshot of a volume can be in the way of writes.
+
+    It can if the volume is open, because it then grows. On a full disk (`is_full`), it also can if the volume's
+    snapshots already hold space of their own. Otherwise, deleting it would gain nothing.
+    """
     try:
         volume = await context.get_volume(mds_pb2.VolumeRef(id=volume_id))
     except NotFound:
@@ -170,6 +187,8 @@ class Supervisor:
         for run, stall in self._stalls.items():
             task = run.task
             limit = self._context.config.task_deadline * (RESTORE_DEADLINE_FACTOR if task.kind == "restore" else 1)
+            # The task may have moved on while an earlier one was being stopped. A clean-up cannot be cancelled by a
+            # user, but is given up at the deadline too.
             if stall.seconds >= limit and task.step == stall.step and (task.is_cancellable or task.step == CLEAN_UP):
                 error = DeadlineExceeded(
                     f"the {task.kind} task has made no progress for {limit / 3600:g} hours{_cause_of(run)}",
@@ -248,13 +267,17 @@ class Supervisor:
 
 def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> bool:
     """Return whether a backup's snapshot can cost a quota directory its writes. That of an idle one cannot."""
-    # `fs.protocol.model` defines these fields. A directory counts as written if it has data that is not shared with a
-    # snapshot or borrowed from another directory.
+    # The directory's files refer to readable data (`live`), overwritten data (`hidden`) and deleted data (`trash`,
+    # `unlinked`). Of these bytes, `shared` are also in snapshots or clones, and `borrowed` belong to the directory that
+    # this one was cloned from. Any further bytes must have been written since the snapshot.
     usage = directory.usage
     in_snapshots = usage.shared + usage.borrowed
     is_written = usage.live + usage.hidden + usage.trash + usage.unlinked > in_snapshots
     if is_full:
+        # On a full store, any file data that only snapshots keep is worth freeing.
         return is_written or bool(usage.held_bytes > usage.snapshot_metadata)
+    # Predict whether the metaservers will refuse its writes, by their own measure: its readable data, the data that
+    # only snapshots keep (`held`), and the overwritten or deleted data that snapshots keep from being freed.
     kept = usage.live - usage.borrowed + usage.held + min(usage.hidden + usage.trash, in_snapshots)
     return is_written and (directory.refused or 0 < quota < kept)
 

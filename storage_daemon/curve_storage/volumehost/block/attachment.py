@@ -6,6 +6,13 @@ so that a new data process can continue the connection. `SupervisedProcess` star
 An `Attachment` holds no authoritative state. The keeper has the descriptor, mountinfo lists the mount, sysfs lists the
 loop device, and the state file has the rest. A restarted volume host can therefore create a new object and call
 `resume`.
+
+With the loop backend, the data process serves a FUSE mount with one file, and the loop device is *bound* to that file.
+The kernel reuses device numbers, so a binding is identified by its number and a *sequence* number. With the NBD
+backend, there is only the socket.
+
+The saved *phase* goes from ATTACHING through ATTACHED to DETACHING. Only in ATTACHED is a data process replaced when it
+dies. A volume host that finds another phase removes the attachment.
 """
 
 from __future__ import annotations
@@ -129,6 +136,7 @@ class Attachment(SupervisedProcess):
         state = self.state
         before = self._filesystem.problem
         device = loop.LoopDevice(state.loop_number, str(self.file), state.loop_sequence)
+        # Skip a device that does not exist yet, is being changed, or whose number may belong to another volume now.
         if state.loop_number < 0 or self.lock.locked() or self.is_removing or loop.has_ended(device):
             return
         await self._filesystem.update(device, table)
@@ -165,6 +173,7 @@ class Attachment(SupervisedProcess):
             return None
         device = find_recorded_device(self.state, self.file)
         if device is None:
+            # A volume host may have crashed between creating the device and saving its number.
             found = self._find_mount()
             device = await search_loop_device(self.file, found, self.state) if found is not None else None
             if device is not None:
@@ -320,6 +329,8 @@ class Attachment(SupervisedProcess):
             "the volume's FUSE connection is lost because its data process and the keeper exited at the same time; "
             "unmount and detach the volume"
         )
+        # No process can serve the connection again, so fail its pending I/O instead of letting it hang. `kept` says
+        # whether the keeper still has the descriptor.
         fuse_abort.abort_if_abandoned(
             self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=False
         )
@@ -341,6 +352,7 @@ class Attachment(SupervisedProcess):
                 path=self.path,
             )
         if (size, fenced) != (self.state.size, self.state.fenced):
+            # Fencing is permanent, even if a later data process has not noticed it yet.
             self._save(size=size, fenced=fenced or self.state.fenced)
         # A data process that has not opened the volume reports None. An empty value stands for the defaults.
         properties = report.properties
@@ -409,6 +421,7 @@ class Attachment(SupervisedProcess):
             await self._tear_down()
             return
         try:
+            # The loop device goes first, while the data process can still write back its cache.
             if (device := await self.loop_device()) is not None:
                 busy_timeout = 0.2 if force else 2.0
                 await self._loop_detacher.detach(
@@ -436,7 +449,8 @@ class Attachment(SupervisedProcess):
                     self._supervise()
                     raise
             except (CurveError, OSError) as error:
-                # Only a refusal proves that the mount stays. The loop device is gone, so no data is left to write.
+                # Unlike InUse, such an error leaves it open whether the mount is gone, so the attachment cannot be
+                # kept. Continuing is safe, because the loop device is gone and no data is left to write.
                 self._log.warning("failed to unmount a volume's file; removing it lazily", reason=str(error))
         await self._tear_down()
 
@@ -455,7 +469,8 @@ class Attachment(SupervisedProcess):
         processes = [self.process] if self.process is not None else await self._find_processes()
         for process in processes:
             await process.request_stop(timeout=STOP_TIMEOUT)
-        # The abort fails all pending requests, which also releases a process that is deadlocked on its own device.
+        # The abort fails all pending requests, which also releases a process that is deadlocked on its own device. It
+        # happens although the keeper still has the descriptor, because the phase is no longer ATTACHED.
         fuse_abort.abort_if_abandoned(
             self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=True
         )

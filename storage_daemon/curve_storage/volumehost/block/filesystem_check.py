@@ -4,8 +4,8 @@ Neither heals while the file system stays mounted. How they show depends on the 
 
 - XFS fails stat(2) after a shutdown.
 - ext4 has the options `emergency_ro` and `shutdown` since Linux 6.15.
-- Older kernels count the errors of ext4. Some of them then mark it as read-only, and others only refuse writes. A
-  write that changes nothing tells both from a file system that has continued after an error.
+- Older kernels count the errors of ext4. Some of them then mark it as read-only, and others only refuse writes. But
+  ext4 can also continue to work after an error, so a *trial write*, which changes nothing, finds out whether it has.
 
 A file system that is mounted read-only on purpose shows none of these signs.
 """
@@ -59,7 +59,8 @@ class FilesystemCheck:
             self.space.update(mount)
             if mount:
                 self.problem = await self._find_problem(device, mount)
-            # A file system that is still mounted in another namespace would return in the same state.
+            # No mount is visible here. Clear the problem only once sysfs no longer lists the file system, because one
+            # that is still mounted in another namespace would return in the same state.
             elif self.problem and not any((device.sys / "fs").glob(f"*/{device.path.name}")):
                 self.problem = ""
         except (CurveError, OSError):
@@ -70,6 +71,7 @@ class FilesystemCheck:
             return SHUT_DOWN if _is_xfs_shut_down(mount.target) else ""
         if "shutdown" in mount.super_options:
             return SHUT_DOWN
+        # An error makes the superblock read-only and not the mount, so this mount is read-only on purpose.
         if "ro" in mount.options:
             return ""
         if "emergency_ro" in mount.super_options:

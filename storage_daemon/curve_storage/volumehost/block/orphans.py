@@ -1,6 +1,10 @@
 """Clean up mounts, loop devices and descriptors that belong to no attached volume.
 
 The volume host does this at startup. It removes only what provably belongs to Curve, and reports what it cannot remove.
+
+An attached volume is a loop device over a file in a FUSE mount. A data process *serves* that mount and listens on a
+*control socket*, and the keeper holds a copy of its descriptor. An orphan that is still served is removed only if
+nothing uses it.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
         if volume_id is None or volume_id in owned or entry.filesystem != FILESYSTEM_TYPE:
             continue
         try:
+            # The volume is not attached, so no new data process will be started. It is lost unless one still serves it.
             lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
             # Without an abort its users would hang forever, and so would every sync(2).
             if lost:
