@@ -155,8 +155,9 @@ class MetadataStateMachine:
             self._deferred = DeferredWrites(self.kv_store)
             self._deferred.write(outcome.changes, outcome.ranges)
         self.applied = index
-        # Raft snapshots that are being sent follow the live database, so they need these changes too.
-        for source in self._sources:
+        # Raft snapshots that are being sent follow the live database, so they need these changes too. A source that
+        # overflows removes itself from the list, so iterating over the list itself would skip the next one.
+        for source in tuple(self._sources):
             source.record(index, outcome.changes, outcome.ranges)
         return outcome.result if isinstance(outcome.result, CurveError) else outcome
 

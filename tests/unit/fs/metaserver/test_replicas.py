@@ -135,6 +135,36 @@ async def test_bytes_that_wait_for_a_slow_receiver_are_limited(
         await anext(pieces)
 
 
+async def test_snapshot_misses_no_change_when_another_one_overflows(
+    replica: Any, replicas: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(raft_snapshot, "_MAX_UNSENT_BYTES", 500_000)
+    inos = [replica.make(b"early %d" % number) for number in range(30)]
+    fill(replica, 300)
+
+    def change(some_inos: list[int]) -> None:
+        for ino in some_inos:
+            replica.do(SetXattr(ino, b"user.x", random.randbytes(20_000), 1))
+
+    # The stalled snapshot has a backlog when the second one starts, so only it exceeds the limit.
+    stalled_pieces = (await replica.machine.snapshot()).pieces()
+    await anext(stalled_pieces)
+    change(inos[:20])
+    target = replicas()
+    source = await replica.machine.snapshot()
+    sink = await target.machine.restore()
+    pieces = source.pieces()
+    for _ in range(3):
+        await sink.piece(await anext(pieces))
+    change(inos[20:])
+    with pytest.raises(Overloaded):
+        await anext(stalled_pieces)
+    async for piece in pieces:
+        await sink.piece(piece)
+    await sink.commit(source.index)
+    assert target.everything() == replica.everything()
+
+
 async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
     target = replicas()
     other = replicas()
