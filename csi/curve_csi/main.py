@@ -1,4 +1,9 @@
-"""`curve-csi controller|node|all`: serve the CSI services of one driver or both, each on its own Unix socket."""
+"""`curve-csi controller|node|all`: serve the CSI services of one driver or both, each on its own Unix socket.
+
+The two drivers are `block` and `fs`. In the controller role, the process talks to the cluster (`_cluster`), and may
+also recover pods from lost nodes and reconcile replications. In the node role, it talks to the node's volume host
+(`_host`), and may also register with the kubelet and renew the node's certificate.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +81,7 @@ class Driver:
             self._cluster = Cluster(load(ClientConfig, options.client))
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
+            # Every replication needs block volumes. One controller handles the PVCs of both drivers.
             if options.replication_namespace and options.kind == "block":
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
                 drivers = {each.kind: each.driver for each in options.for_each_driver()}
@@ -172,6 +178,7 @@ class Driver:
         return topology.segments(await self._nodes.labels(options.node), options.driver)
 
     async def _ready(self) -> bool:
+        """Answer the CSI Probe call: return whether the MDS or the volume host, whichever this role needs, responds."""
         try:
             if self._cluster is not None:
                 await self._cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=PROBE_TIMEOUT)

@@ -177,6 +177,7 @@ def parse(arguments: list[str]) -> Options:
             where="--node-loss-after",
             todo="Pass both",
         )
+    # This form also rejects NaN.
     if not options.trim_interval >= 0:
         raise ConfigError("the interval must not be negative", where="--trim-interval", todo="Use 0 to disable trims")
     if options.role in ("controller", "all") and options.client is None:

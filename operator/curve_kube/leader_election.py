@@ -82,6 +82,7 @@ class LeaderElector:
         self._namespace = namespace
         self._identity = identity
         self._observed = LeaseObservation()
+        # When the last successful renewal began, or None if this process has not acquired the Lease or has released it.
         self._renewed: float | None = None
 
     def is_leader(self) -> bool:
@@ -103,6 +104,7 @@ class LeaderElector:
                 await self._kube.replace(Lease, self._manifest(stored, transition=step == "take"))
         except (Aborted, AlreadyExists):
             return False
+        # Count from before the request. A candidate counts from when it sees the change, which is always later.
         self._renewed = sent
         return True
 
@@ -151,6 +153,7 @@ class LeaderElector:
         except TimeoutError:
             raise StopRepeating from None
         except Exception as error:
+            # While time remains, raising makes the loop log the error and try again. Otherwise the loop ends below.
             if self.is_leader():
                 raise
             log.warning("failed to renew the leader Lease", error=str(error))

@@ -102,6 +102,7 @@ class WatchCache(Generic[K, S]):
                 await self._watch(contents)
             except Expired:
                 await self._list()
+        # Changes may be missed from now on, so callers must not rely on the contents until the next list.
         except BaseException:
             self._contents = None
             raise
@@ -142,6 +143,7 @@ class WatchCache(Generic[K, S]):
 
     def _store(self, contents: _Contents[S], item: K) -> None:
         """Update the summary of an object. One that cannot be read keeps its last summary, and affects no others."""
+        # The object counts as unreadable until both its decoding and its summary have succeeded.
         contents.unreadable.add(item.uid)
         if item.decode_error:
             return

@@ -117,6 +117,7 @@ def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimB
     found = []
     warnings = []
     for row in rows:
+        # The name is stored in the backup's index, so it is missing if that cannot be read.
         if not row["name"]:
             warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
         elif row["state"] == "done" and MANIFEST_LABEL in row["labels"]:
@@ -170,6 +171,7 @@ def choose(backups: Sequence[ClaimBackup]) -> tuple[list[ClaimBackup], list[str]
     warnings = []
     for _, history in sorted(histories.items()):
         latest = history[-1]
+        # The namespace may have been deleted and created again. The newest backup decides which one is meant.
         if latest.namespace_uid != backups[-1].namespace_uid:
             warnings.append(
                 f"leaving out {latest}, because it belongs to an earlier namespace of that name. To restore it, give "
@@ -263,6 +265,7 @@ def _build_metadata(stored: _Claim, name: str, namespace: str) -> dict[str, Any]
         "labels": {key: value for key, value in stored.metadata.labels.items() if not _RESERVED_KEY.fullmatch(key)},
     }
     found = stored.metadata.annotations
+    # The values are untrusted. 53 characters is the limit for the name of a Helm release.
     if kept := {key: found[key] for key in _KEPT_ANNOTATIONS if re.fullmatch("[a-z0-9.-]{1,53}", found.get(key, ""))}:
         metadata["annotations"] = kept | ({_HELM_NAMESPACE: namespace} if _HELM_RELEASE in kept else {})
     return metadata

@@ -1,4 +1,8 @@
-"""Run fstrim on the staged file systems of a node, so that deleted files leave the disks and later backups."""
+"""Run fstrim on the staged file systems of a node, so that deleted files leave the disks and later backups.
+
+A volume is trimmed in ranges with a pause between them. The offset is saved after each range, so a trim that an unmount
+or a restart interrupts continues from there.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,7 @@ class TrimGate:
     """
 
     def __init__(self) -> None:
+        # A key appears once for each open `closed` context, so overlapping contexts do not reopen the gate early.
         self._closed: list[str] = []
         self._running: dict[str, asyncio.Task[int | None]] = {}
 
@@ -164,7 +169,8 @@ class Trimmer:
             self._schedule.record_progress(volume, offset)
             await self._save()
             # XFS in older kernels discards all of each free extent that overlaps the range. With a fixed length, it
-            # would discard an extent of 100 GiB a hundred times.
+            # would discard an extent of 100 GiB a hundred times. The next range is therefore as long as what this one
+            # has discarded, rounded down to whole ranges.
             length = max(1, trimmed // RANGE_BYTES) * RANGE_BYTES
             await asyncio.sleep(_PAUSE_SECONDS)
 

@@ -79,6 +79,7 @@ class FilesystemBackend:
             try:
                 return (await quotas.usage(self.cluster, volume.filesystem, volume.directory)).max_bytes
             except NotFound:
+                # The driver creates only quota directories, so one of its own volumes is really missing.
                 if volume.cluster:
                     raise
         # A manually created PersistentVolume can name an ordinary directory, which has no quota of its own.
@@ -186,6 +187,7 @@ class FilesystemBackend:
                 where=csi_id,
                 todo="Raise the quota of the directory or file system that contains it, with `curve fs quota`",
             )
+        # A volume without a quota, whose size is 0, already has room for any size and must not get a limit.
         if 0 < present < size:
             # An expansion request has no StorageClass parameters. If the file limit equals the default for the old
             # size, assume that it is the default and scale it too.

@@ -35,6 +35,8 @@ def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
     stack: list[tuple[int, list[str] | None]] = [(os.open(root, os.O_PATH | os.O_NOFOLLOW), None)]
     while stack:
         descriptor, names = stack[-1]
+        # An O_PATH descriptor cannot be listed or changed directly. This path leads to the same file, whatever has
+        # happened to its name since.
         path = f"/proc/self/fd/{descriptor}"
         try:
             if names:
@@ -43,6 +45,7 @@ def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
                 continue
             info = os.fstat(descriptor)
             if not stat.S_ISLNK(info.st_mode) and (info.st_gid, stat.S_IMODE(info.st_mode)) != (group, _mode(info)):
+                # A directory comes here twice: first to be listed, and then, with no names left, to be changed.
                 if names is None and stat.S_ISDIR(info.st_mode) and not root_only:
                     stack[-1] = descriptor, os.listdir(path)
                     continue

@@ -96,7 +96,9 @@ class MountAccessPublisher:
         self._pods = WatchCache(kube, Pod, summarize_pod, self._changed.set)
         self._volumes = WatchCache(kube, PersistentVolume, partial(summarize_volume, driver=driver), self._changed.set)
         self._next_revoke_check = 0.0
+        # The access that the MDS is known to have granted. Each check for revocations reads it again.
         self._published: set[Publication] = set()
+        # The access that the last check found no reason for, and that no pod has needed since.
         self._unneeded: set[Publication] = set()
 
     async def run(self) -> None:

@@ -85,6 +85,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             )
         report_step("mounting the file system")
         async with self._node_mounts.using(volume.filesystem) as mount:
+            # The target is a bind of the node's current mount, so an earlier call has done all the work.
             if present is not None and present.device == mount.device:
                 return
             source = await self._node_mounts.open_volume(mount, volume)

@@ -62,6 +62,7 @@ class NodeMounts:
         self._directory.mkdir(parents=True, exist_ok=True)
         # The volumes below this directory are accessible to every user, so the directory itself must not be.
         self._directory.chmod(0o700)
+        # The number of open `using` contexts for each file system, one for each NodePublishVolume call in progress.
         self._publishing: Counter[str] = Counter()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -172,6 +173,8 @@ class NodeMounts:
                 table = mountinfo.mounts()
                 mount = mountinfo.find_topmost(directory / _MOUNT, table)
                 used = mount is not None and any(each.device == mount.device for each in self.pod_mounts(table))
+                # The directory holds the FUSE mount and the `bind-*` paths of `open_volume`. The latter are always
+                # removed.
                 for name in sorted(os.listdir(directory)):
                     # A NodePublishVolume call may have begun during an earlier await, so check again for each name.
                     if not self._publishing[filesystem] and not (used and name == _MOUNT):

@@ -17,6 +17,7 @@ VERSION = "1."
 FILESYSTEM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 # The groups are the cluster, the file system and the directory.
 _ID = re.compile(rf"(?:1\.([A-Za-z0-9_-]+))?/({FILESYSTEM.pattern})(?:/([^\0]+))?")
+# A longer name is replaced with a hash, which has this length too.
 _MAX_NAME_LENGTH = 42
 
 

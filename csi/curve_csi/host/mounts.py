@@ -118,6 +118,7 @@ async def unmount(target: str) -> None:
         try:
             await asyncio.to_thread(_umount, target, 0)
         except OSError as error:
+            # The path is no longer a mount point.
             if error.errno == errno.EINVAL:
                 return
             if error.errno in (errno.ENOTCONN, errno.ESTALE, errno.EIO):
@@ -150,6 +151,7 @@ async def detach(target: str) -> None:
         done: Future[int] = Future()
         done.set_running_or_notify_cancel()
         threading.Thread(target=call, args=(done,), daemon=True).start()
+        # The mount table decides the outcome. A call that blocks or fails does not matter if the mount has gone.
         if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=LAZY_UNMOUNT_TIMEOUT))[0]:
             if mount_at(target) == found:
                 raise DeadlineExceeded(
@@ -214,6 +216,8 @@ def device_number(path: str) -> int:
 
 def binds_of_device(device: str) -> list[Mount]:
     """Return the bind mounts of a device node, by which a raw block volume is published to pods."""
+    # The root of such a mount is the node's path within its file system, such as /loop3. On devtmpfs that identifies
+    # it. Anywhere else, it could be an ordinary file of that name, so its type is checked.
     name = f"/{os.path.basename(device)}"
     return [
         each

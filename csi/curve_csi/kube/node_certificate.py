@@ -73,6 +73,7 @@ def is_renewal_due(cert: bytes, ca_bundle: bytes, now: datetime) -> bool:
     certificate = x509.load_pem_x509_certificate(cert)
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     signing = x509.load_pem_x509_certificates(ca_bundle)[0]
+    # Wait until all daemons trust the new CA, because they would reject its certificates before that.
     if not _is_signed_by(certificate, signing) and now >= signing.not_valid_before_utc + _CA_PROPAGATION_TIME:
         return True
     # A certificate that is not valid yet is also renewed.
@@ -234,6 +235,7 @@ class NodeCertificate:
             if status.certificate:
                 return base64.b64decode(status.certificate)
             for condition in status.conditions:
+                # The other types of condition are Denied and Failed.
                 if condition.type != "Approved":
                     raise _SignerRefused(
                         f"the certificate signing request was refused: {condition.message}", where=name

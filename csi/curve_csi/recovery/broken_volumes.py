@@ -106,6 +106,9 @@ class BrokenVolumeRecovery:
         return self._grace_period
 
     def _delay(self, volume_id: int) -> float:
-        """Return the seconds until a restart. Failures on all nodes count, because a pod may move with each restart."""
+        """Return the seconds until a restart. Failures on all nodes count, because a pod may move with each restart.
+
+        The first failure waits for one grace period, the second for 4 and the third for 16, up to MAX_DELAY.
+        """
         failures = sum(each.failures for (_, number), each in self._volumes.items() if number == volume_id)
         return float(min(self._grace_period * _DELAY_FACTOR ** min(failures - 1, 10), MAX_DELAY))

@@ -77,6 +77,7 @@ class DeadMountRecovery:
         got_unopened_volume = {each.node for each in unopened - self._unopened}
         for name in lost_a_mount | got_unopened_volume:
             soon = now + self._grace_period
+            # A new sign restarts the backoff, but never postpones an examination that is due sooner.
             due = min(soon, self._due[name].time) if name in self._due else soon
             self._due[name] = _Examination(due, Backoff(2 * self._grace_period, MAX_RECHECK_INTERVAL))
         self._mounts = mounts
@@ -100,7 +101,7 @@ class DeadMountRecovery:
         # until that file system is adopted.
         unclaimed = {each.filesystem for each in inventory.unclaimed_mounts}
         missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted
-        # A missing mount that may be one of these is not treated as dead yet.
+        # A missing mount that may be one of these is not treated as dead yet. One without a name could be any of them.
         doubtful = missing if "" in unclaimed else missing & unclaimed
         refused = False
         for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | doubtful):
@@ -123,4 +124,5 @@ class DeadMountRecovery:
             # one.
             if epoch.isdigit() and int(epoch) < volume.epoch:
                 await objects.delete_attachment(attachment)
+        # The pod of an unopened volume may not count as mounted yet, so such a node stays under examination.
         return bool(unopened or doubtful or refused)

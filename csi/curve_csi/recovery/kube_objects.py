@@ -1,4 +1,9 @@
-"""Read and change the Kubernetes objects that recovery needs. Every change is idempotent, even across replicas."""
+"""Read and change the Kubernetes objects that recovery needs. Every change is idempotent, even across replicas.
+
+*Recovery* is the part of the CSI controller that moves pods off lost nodes, and recreates pods whose mounts are dead. A
+*handle* is the CSI ID of a volume. A *strict* list fails if an object cannot be decoded, instead of returning it with
+empty fields.
+"""
 
 from __future__ import annotations
 
@@ -218,6 +223,7 @@ class KubeObjects:
         for stored in marked:
             node = from_manifest(Node, stored)
             lease = next((each.value for each in node.spec.taints if each.key == self._taint_key), None)
+            # The taint's value is the Lease's version at the time of fencing, so another version means a renewal.
             if _has_kubernetes_taint(node) or lease != leases.get(node.name, ""):
                 await self._set_taint(stored, None)
 
@@ -244,6 +250,7 @@ class KubeObjects:
             subject_kind = "Pod" if isinstance(about, Pod) else "PersistentVolumeClaim"
             subject = {"kind": subject_kind, "namespace": about.namespace, "name": about.name, "uid": about.uid}
         period = int(self._clock.wall() // _EVENT_DEDUP_SECONDS)
+        # The digest becomes the event's name, so all replicas choose the same name for it within one period.
         digest = hashlib.sha256(f"{subject['uid']} {reason} {message} {period}".encode()).hexdigest()[:16]
         if self._event_period != period:
             self._event_period = period

@@ -86,5 +86,7 @@ class KubeletMonitor:
     @property
     def is_trustworthy(self) -> bool:
         """Whether most kubelets are known to be running, so that a stopped one indicates a real node failure."""
+        # A kubelet counts as running only once a renewal has been seen. Just after the readings have begun, none has
+        # had the time to count as stopped, so the absence of a mass outage proves nothing yet.
         running = sum(seen.renewed and not self.has_stopped(name) for name, seen in self._seen.items())
         return not self.is_mass_outage and not self._too_many(len(self._seen) - running)

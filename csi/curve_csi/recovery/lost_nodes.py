@@ -7,6 +7,14 @@ the lost node.
 To fence a node is to make the storage reject its writes, so that its pods can safely start elsewhere. The steps are:
 fence the volumes and file system mounts, taint the node, delete the pods, delete the VolumeAttachments, and release the
 mounts at the MDS. `pod_policy` decides which volumes and pods are included.
+
+A node counts as lost only if two independent signals agree: the MDS has had no heartbeat from it for `after` seconds
+(`silent_ms`), and its kubelet has stopped or its Node is not ready or gone. Nothing is fenced while so many kubelets
+have stopped that the fault may be at the control plane.
+
+A file system mount is fenced by *evicting* it at the metaservers, and is later *released*, which removes it from the
+MDS's list. Each step drops from the plan whatever it has failed for, so that the later steps leave that in place for
+the next attempt.
 """
 
 from __future__ import annotations
@@ -56,6 +64,7 @@ class LostNodeRecovery:
         self._mounts = mounts
         self._kubelets = KubeletMonitor(cooldown=after)
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        # The earliest time of the next recovery attempt for each node that has had one.
         self._due: dict[str, float] = {}
         self._known_nodes: set[str] = set()
         """The nodes that are known to belong to this Kubernetes cluster, rather than to another user of the storage.
@@ -78,6 +87,7 @@ class LostNodeRecovery:
         self._kubelets.observe(leases, now)
         # A node that has a Lease belongs to this Kubernetes cluster.
         self._known_nodes.update(filter(self._kubelets.version, inventory.nodes))
+        # The nodes that have waited longest go first, so that the limit on concurrent tasks starves none.
         for name in sorted(inventory.nodes, key=lambda name: self._due.get(name, 0.0)):
             is_silent = inventory.nodes[name].silent_ms >= 1000 * self._after
             is_due = name not in self._tasks and now >= self._due.get(name, now)
@@ -158,6 +168,7 @@ class LostNodeRecovery:
         if name not in self._known_nodes:
             # The node does not belong to this Kubernetes cluster.
             return True
+        # Mounts elsewhere on the node were not made by the driver, and are left alone.
         mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
         # Include volumes that a pod uses although their VolumeAttachment has been removed.
         used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in node_pods)}
@@ -168,6 +179,7 @@ class LostNodeRecovery:
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)
             mounts = [each for each in mounts if each.filesystem in plan.filesystems]
+        # Fencing may have failed for everything, so the plan is tested again.
         if plan.volumes or mounts or plan.moved or plan.recreated:
             await objects.taint_node(name, self._kubelets.version(name))
             # Only pods whose storage has been fenced are left in the plan.

@@ -129,6 +129,7 @@ def _find_stay_reason(pod: kubernetes.Pod, owner: str, foreign: Sequence[str], p
         return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"
     if owner in ("DaemonSet", "Node"):
         return "the pod belongs to this node (DaemonSet or static pod)"
+    # Somebody has deleted the pod, so neither a missing owner nor a toleration is a reason to keep it.
     if pod.is_deleting:
         return ""
     if not owner:
@@ -159,6 +160,8 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
             break
         reasons |= dict.fromkeys(tied, "the pod shares a volume with a pod that cannot be moved")
     moved = tuple(pod for pod in pods if pod not in reasons)
+    # A mount is fenced if no staying pod uses it, or if a moved pod does. In the second case, the staying pods lose it
+    # too, and are deleted if a controller would recreate them.
     unneeded = set(filesystems) - {name for pod in reasons for name in pod.filesystems}
     fenced = frozenset(unneeded | {name for pod in moved for name in pod.filesystems if name in filesystems})
     recreated = tuple(pod for pod in reasons if pod.filesystems & fenced and pod.has_owner and not pod.terminating)
@@ -168,7 +171,8 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
 def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
     """Remove from a lost node's recovery plan the volumes and file systems that could not be fenced.
 
-    The pods that use them are not moved yet, and keep all their other volumes.
+    The pods that use them are not moved yet, and keep all their other volumes and mounts, so those leave the plan too.
+    A pod in `recreated` stays there if any of its mounts was fenced successfully, because that mount is dead anyway.
     """
     waiting = [pod for pod in original.moved if pod.volumes & {*volumes} or pod.filesystems & {*filesystems}]
     return Plan(

@@ -1,4 +1,8 @@
-"""Show the progress of each instant restore as events on its PVC, which is bound long before its data is copied."""
+"""Show the progress of each instant restore as events on its PVC, which is bound long before its data is copied.
+
+In an *instant restore*, a volume is usable as soon as it has been created from a backup. Its data follows in the
+background.
+"""
 
 from __future__ import annotations
 

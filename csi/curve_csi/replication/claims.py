@@ -13,6 +13,18 @@ Conflict (it has other data, or cannot use the replicated data) and Unsupported 
 
 In the functions below, `entry` is the status that is being built for a PVC, `before` is the site's status from the
 previous round, and `last` is the PVC's entry in it.
+
+An entry describes the PVC's replicated data in one of two fields: `volume` for a block volume, or `shared` for the
+directory whose backups hold the files. With neither, the replication has no data for the PVC. `bound_to` is the
+PersistentVolume to which the PVC is actually bound, and the state is Reserved unless another is set. The *source* of a
+PVC is the volume or directory that the primary replicates.
+
+`is_primary` is the role now, and `before.role` the role in the previous round. The latter is empty if the resource is
+new, and is still "Standby" in the first round after a promotion.
+
+`assess_claims` computes the entries for the status. `choose_source` later reads them for CreateVolume. Kubernetes could
+also bind a waiting PVC to an existing PersistentVolume without asking the driver, which the *admission policy* of the
+Helm chart prevents.
 """
 
 from __future__ import annotations
@@ -89,6 +101,8 @@ class Observed:
     def find_directory(self, name: str) -> str:
         """Return FILESYSTEM/DIRECTORY of a PVC that is bound to a shared volume that can be backed up, or else ""."""
         source = self.sources.get(name)
+        # A handle is `1.<cluster>/<file system>/<directory>`. A manually created one may name a whole file system or a
+        # nested directory, neither of which can be backed up.
         path = source.volume_handle.partition("/")[2] if source and source.driver == self.drivers.get("fs") else ""
         return path if path.count("/") == 1 else ""
 
@@ -152,12 +166,14 @@ def choose_source(
         if drill is None and spec.claims.namespace != namespace:
             continue
         entry = next((each for each in (drill.claims if drill else status.claims) if each.name == name), None)
-        # Git or Velero may have copied the exemption from the primary, so it cannot discard a standby's data.
+        # An exemption counts unless it would discard the data of a site that is not serving, because Git or Velero may
+        # have copied the annotation from the primary.
         has_data = entry is not None and bool(entry.volume or entry.shared)
         if is_exempt(claim) and (drill or status.is_serving or not has_data):
             continue
         if not drill and not status.is_serving and (entry or is_selected(spec, claim)):
-            # The service may have data for a new resource, and a demotion may still be refused.
+            # A primary is not serving while its resource is new, although the service may have data for it, or during a
+            # demotion, which may still be refused. A superseded primary has certainly lost the role.
             if (status.role or spec.initial_role) == "Primary" and status.phase != "Superseded":
                 raise RoleUndecided(
                     f"the PVC waits until it is certain that this site is the primary of {replication}",
@@ -169,6 +185,7 @@ def choose_source(
             )
         if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
             return entry, drill is not None
+        # From here on there is no data to give. A PVC with a data source of its own does not end up empty.
         if entry and entry.state == "Missing" and not claim.spec.data_source:
             raise FailedPrecondition(
                 f"{replication} has no data for the PVC",
@@ -230,7 +247,8 @@ def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str
     described = []
     for each in claims:
         if each.shared:
-            # Nobody can have changed the files of a PVC that has not been restored yet.
+            # If this site has served the PVC, only a backup of the present demotion has all its files. Otherwise nobody
+            # can have changed them here, so the backup that this site would have restored is still the final one.
             was_served = each.state == "Bound" or _is_own(each, cluster)
             final = final_backups.get(each.name, "") if was_served else each.backup or each.shared.final
             source = each.shared.model_copy(update={"final": final})
@@ -293,7 +311,9 @@ def assess_claims(
     """
     selected = {name for name, claim in observed.claims.items() if is_selected(spec, claim)}
     earlier = {each.name: each for each in before.claims}
-    # A PVC that left at the other site may have been deleted by mistake, when the application was stopped there.
+    # A standby retains its copy of a volume that leaves the replication. Its PVC may have been deleted by mistake, when
+    # the application was stopped at the other site. After a promotion, the name is therefore listed as Missing, so that
+    # a new PVC does not silently get an empty volume.
     left = {name for name in observed.retained if is_primary and not bound_volume(observed.claims.get(name))}
     found = []
     for name in sorted({*selected, *left, *observed.replicas, *observed.shared}):
@@ -303,7 +323,9 @@ def assess_claims(
         entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
         last = earlier.get(name)
         if not entry.bound_to:
-            # The service keeps listing its last volume, which the reclaim policy Retain lets outlive its PVC.
+            # The PVC was deleted at the serving primary if it was bound in the previous round, or had been dropped by
+            # then. With the reclaim policy Retain its volume still exists, and the service keeps listing it if it was
+            # the last one. It must not be offered to a new PVC.
             is_deleted = is_primary and before.is_serving and (last is None or last.state == "Bound")
             if is_deleted and replica and replica.had_claim:
                 continue
@@ -312,7 +334,8 @@ def assess_claims(
             found.append(_compare_with_source(entry, observed))
         elif name in selected:
             found.append(_assess_bound_at_primary(entry, observed, last))
-        # Labels that were added by hand are missing after a failover, or after Git has been applied again.
+        # The PVC is replicated, but the selector does not match it. It stays in the replication, because labels that
+        # were added by hand are missing after a failover, or after Git has been applied again.
         elif not is_exempt(observed.claims[name]) and (kept := _assess_bound_at_primary(entry, observed, last)):
             note = f"it is replicated, but does not match the selector. Label it or, to leave it out, {_OPT_OUT}"
             found.append(_with_state(kept, kept.state, kept.message or note))
@@ -323,17 +346,20 @@ def _has_wrong_volume(entry: ClaimStatus, observed: Observed, before: SiteStatus
     """Return whether a bound PVC at the primary has missed its data, so that its volume must not become the source."""
     if is_exempt(observed.claims[entry.name]):
         return False
-    # A new resource, as in a rebuilt Kubernetes cluster, has not seen anybody give up the data that the service has.
+    # The previous round did not list the PVC. Normally it is new, and its volume becomes the source. But a new
+    # resource, as in a rebuilt Kubernetes cluster, has not seen anybody give up the data that the service has.
     if last is None:
         return not before.role and bool(entry.volume or entry.shared) and not _is_source(entry, observed)
-    # A promotion may have bypassed the resource.
+    # A conflict lasts for as long as the PVC keeps that volume, even after a promotion that bypassed the resource.
     if (last.state, last.bound_to) == ("Conflict", entry.bound_to):
         return True
     if last.bound_to and last.state != "Conflict":
-        # The point that completes a promotion may bring another volume.
+        # The PVC was already bound and accepted. It is checked once more just after a promotion, because the point that
+        # completes the promotion may bring another volume.
         return before.role == "Standby" and bool(entry.volume or entry.shared) and not _is_source(entry, observed)
-    # Without the admission policy, Kubernetes binds a PVC to any available PersistentVolume of its class.
-    # The provisioner names a PersistentVolume after the UID of the PVC for which it was created.
+    # The PVC was waiting or in conflict, and has just been bound. Without the admission policy, Kubernetes may have
+    # chosen any available PersistentVolume of its class. If there is no replica volume, one that was provisioned for
+    # this PVC is right too, as after the restore of a backup. The provisioner names that after the PVC's UID.
     is_restored = not entry.volume and entry.bound_to.endswith(observed.claims[entry.name].uid)
     return not is_restored and not _is_source(entry, observed)
 
@@ -355,12 +381,14 @@ def _assess_unbound(
     entry: ClaimStatus, observed: Observed, before: SiteStatus, last: ClaimStatus | None, *, is_primary: bool
 ) -> ClaimStatus | None:
     """Return the state of a PVC that is unbound or does not exist, or None if it is no part of the replication."""
-    # Only a PVC that is deleted while this site serves it takes its data out of the replication.
+    # Only a PVC that is deleted while this site serves it takes its data out of the replication. A primary whose
+    # resource is new counts as serving here.
     is_serving = is_primary and (before.is_serving or not before.role)
     claim = observed.claims.get(entry.name)
     replica = observed.replicas.get(entry.name)
     # The replication has no data for this name.
     if replica is None and entry.shared is None:
+        # An earlier copy exists, so the name stays listed. That is a problem only once a PVC asks for it.
         if (path := observed.retained.get(entry.name)) and not (claim and is_exempt(claim)):
             note = f"it has left the replication, and {path} is its last copy. For an empty volume, {_OPT_OUT}"
             return _with_state(entry, "Missing", note if claim else "")
@@ -373,7 +401,8 @@ def _assess_unbound(
     if replica and (volume := replica.persistent_volume):
         if not is_serving:
             return _with_state(entry, "Releasing", f"its PersistentVolume {volume.name} still exists")
-        # Otherwise the provisioner has just created the PersistentVolume, and the PVC is about to be bound.
+        # The PVC has been deleted at the serving primary. In any other case, the provisioner has just created the
+        # PersistentVolume, and the PVC is about to be bound.
         if volume.status.phase in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
     # A shared PVC that this site was serving has been deleted here.
@@ -391,11 +420,13 @@ def _check_pending(
 ) -> str:
     """Return why an unbound PVC, as it is specified, could not receive its replicated data, or ""."""
     name = claim.spec.storage_class_name or ""
+    # A former primary may keep a local volume that it already has.
     is_local = replica is not None and is_local_pool(replica.pool)
     if problem := check_class(name, "block" if replica else "fs", observed, may_be_local=is_local):
         return problem
     if replica and not replica.encrypted and observed.classes[name].parameters.get("encrypted") == "true":
         return f"the StorageClass {name} requires encryption, but the primary's volume is not encrypted"
+    # While Kubernetes is binding the PVC, `volume_name` is its own choice and not the user's.
     is_binding = BIND_COMPLETED in claim.metadata.annotations
     if not is_binding and (claim.spec.volume_name or claim.spec.selector not in (None, LabelSelector())):
         return "it asks for an existing PersistentVolume"
@@ -411,6 +442,7 @@ def _compare_with_source(entry: ClaimStatus, observed: Observed) -> ClaimStatus 
     if _is_source(entry, observed):
         if claim.is_deleting:
             return _with_state(entry, "Releasing", "it is being deleted. Delete the pods that use it")
+        # A standby's block volume cannot be attached, but nothing keeps a pod from writing to a shared directory.
         note = "" if entry.volume else "what is written to it is not replicated. Repeat the demotion to delete it"
         return _with_state(entry, "Bound", note)
     if entry.volume or entry.shared:

@@ -2,6 +2,10 @@
 
 A CurveReplication describes this site's side of the replication of a namespace's PVCs. Its status holds the latest
 request (a promotion, a demotion or a failover drill), and `reconcile` carries that out.
+
+A *round* lists the resources and reconciles those that are due. The snapshotclone service keeps a replication of the
+same name for each resource, and a drill makes clones of volumes. The resources have no finalizer, so a *sweep* deletes
+the replications and clones that no resource refers to any more.
 """
 
 from __future__ import annotations
@@ -141,6 +145,7 @@ class ReplicationController:
         await Drills(self._kube, self._backend, self._installation).sweep(found)
         rpc = self._backend.backups.replications
         names = {each.name for each in found}
+        # Without a snapshotclone service or a backup target, there are no replications to delete.
         if not (await self._backend.client.backup_locator.Locate(mds.Empty(), timeout=MDS_TIMEOUT)).addresses:
             return
         try:

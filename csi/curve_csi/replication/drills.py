@@ -99,7 +99,8 @@ class Drills:
         if not claim or not (name := claims.bound_volume(claim)):
             return entry
         volume = await self._kube.require(PersistentVolume, name)
-        # Only a volume that this cluster has provisioned for this PVC is a copy that nobody needs afterwards.
+        # Only a volume that this cluster has provisioned for this PVC is a copy that nobody needs afterwards. A block
+        # PVC must have its clone. A shared PVC has a restored directory, whose name ends with the PVC's UID.
         handle = volume.handle
         is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim.uid)
         has_drill_data = handle == entry.volume if entry.volume else is_restored

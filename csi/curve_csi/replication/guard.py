@@ -3,6 +3,10 @@
 A replication copies PVCs from a primary site to a standby site. At the standby, CreateVolume fails for a replicated
 PVC, which therefore stays Pending. After the site is promoted, the same call returns the replicated data. Calls that a
 guard does not define go to the wrapped service unchanged.
+
+The guard decides nothing itself. It follows the status of the CurveReplications, which has an `entry` for each PVC:
+`entry.volume` is the replicated block volume, or `entry.backup` the backup of a shared one. A *drill* tests a failover
+by giving copies of that data to the PVCs of another namespace.
 """
 
 from __future__ import annotations
@@ -66,6 +70,8 @@ class Guard:
             try:
                 source = claims.choose_source(await self._list_replications(), claim)
             except FailedPrecondition as error:
+                # The mark keeps the PVC from ever getting an empty volume, even if the CurveReplication is deleted. It
+                # is not set while this site may turn out to be the primary, where a new PVC should get one.
                 if not isinstance(error, claims.RoleUndecided):
                     await resources.mark_waiting(self._kube, claim)
                 raise
@@ -74,7 +80,8 @@ class Guard:
                 if problem := claims.check_volume_mode(claim, entry.manifest):
                     raise _refusal(problem)
                 response = csi.CreateVolumeResponse(volume=await self._provide(request, entry, is_drill=is_drill))
-                # The replicated data replaces a PVC's dataSource. Without this, the provisioner would delete it.
+                # The replicated data takes the place of a PVC's dataSource. The reply must still name that source, or
+                # the provisioner would delete the volume.
                 if request.HasField("volume_content_source"):
                     response.volume.content_source.CopyFrom(request.volume_content_source)
                 return response
@@ -152,7 +159,8 @@ class BlockGuard(Guard):
         return claims.find_standby_of(await self._list_replications(), csi_id)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
-        # The PersistentVolume goes away, and the volume waits for the next PVC of that name.
+        # At a standby, report success without deleting anything. The PersistentVolume then goes away, and the volume
+        # waits for the next PVC of that name.
         if await self._find_standby(request.volume_id):
             return csi.DeleteVolumeResponse()
         return await self._inner.DeleteVolume(request, context)
@@ -167,7 +175,8 @@ class BlockGuard(Guard):
         return await self._inner.ControllerExpandVolume(request, context)
 
     async def ControllerPublishVolume(self, request: csi.ControllerPublishVolumeRequest, context: Any) -> Any:
-        # The service no longer holds a volume that has left the replication, but its PVC may have waiting pods.
+        # The MDS refuses to attach a standby's volume, which is only explained below. That protection ends when the
+        # volume leaves the replication, although its PVC may have waiting pods, which would start on outdated data.
         outdated = claims.list_outdated_volumes(await self._list_replications())
         if outdated and (await self._backend.get(request.volume_id)).path in outdated:
             raise FailedPrecondition(

@@ -4,6 +4,19 @@ The snapshotclone service moves the data between the primary site and the standb
 service's record of the replication, and `before` is the status that the previous round wrote. A request is a promotion,
 a demotion or a failover drill that a user has put into that status. `claims` decides the state of each PVC, and
 `requests` the next step of a request.
+
+A *round* is one call of `Reconciler.reconcile`. `site.role` is the role now and `before.role` the role in the previous
+round, so they differ in the first round after a change. `before.role` is empty for a new resource.
+
+This module never provisions a PVC. It only publishes in the status which data each PVC is to get. *The guard* (see
+`guard`) wraps the driver's CreateVolume, reads that status, and gives the PVC its data or makes it wait.
+
+The service sends block volumes as *points*, which are snapshots of all of them at one instant. Shared PVCs travel as
+backups instead. The primary lists them in `site.description`, each with a `SharedSource` that names its directory and
+up to two backups:
+
+- `final` is the backup that a demotion made after the pods had stopped, so it has every write.
+- `origin` is the backup from which the directory was restored, which stands in until it has a backup of its own.
 """
 
 from __future__ import annotations
@@ -90,6 +103,7 @@ class Reconciler:
             if (request := before.request) and request.is_running:
                 started = request.started or int(self._clock.wall())
                 status = _with_request(status, request, message=problem, started=started)
+                # A request that could not even begin fails, so that it cannot take effect by surprise later.
                 if request.state == "New" and self._clock.wall() - started > requests.WAIT_SECONDS:
                     status = _with_request(status, request, state="Failed", message=problem)
         await self._publish(resource, status, problem)
@@ -124,6 +138,7 @@ class Reconciler:
             problem = str(error)
         if (request := status.request) and request.is_running:
             try:
+                # Only the request for a drill has a namespace.
                 if request.namespace in namespaces:
                     raise InvalidArgument(
                         f"cannot run a drill in the namespace {request.namespace}: it has replicated PVCs",
@@ -133,7 +148,8 @@ class Reconciler:
             except (InvalidArgument, FailedPrecondition, PoolFull) as error:
                 status = _with_request(status, request, state="Failed", message=str(error))
         is_seeding = site.role == pb.ROLE_STANDBY and site.phase == pb.PHASE_SEEDING
-        # Until the first copy has arrived, it is normal for a PVC to lack its data.
+        # Until the first copy has arrived, it is normal for a PVC to lack its data, so only conflicts are problems.
+        # At other times no state is named, which makes `describe_problems` report the messages of all PVCs.
         reported_states = ["Conflict"] if is_seeding else []
         return status, problem or requests.describe_problems(status.claims, *reported_states)
 
@@ -168,6 +184,8 @@ class Reconciler:
             had_claim = False
             # The service may still list a volume that has just been deleted.
             with suppress(NotFound):
+                # Without a bound PVC, it matters whether the volume has had one, and whether that has left a
+                # PersistentVolume. A volume gets the label with that name when it is given to a PVC.
                 if not claims.bound_volume(found.get(each.key)):
                     labels = (await self._backend.get(csi_id)).labels
                     persistent = await resources.find_persistent_volume(kube, csi_id, labels)
@@ -192,7 +210,11 @@ class Reconciler:
     async def _with_backups(
         self, entries: Sequence[ClaimStatus], site: pb.Replication, before: SiteStatus
     ) -> list[ClaimStatus]:
-        """Add to each shared PVC the backup from which it would be restored now."""
+        """Add to each shared PVC the backup from which it would be restored now.
+
+        The results of the searches are cached. They are discarded periodically, after a change of the role and for a
+        new request, so that a promotion does not restore an outdated backup.
+        """
         request = before.request
         is_primary = site.role == pb.ROLE_PRIMARY
         is_due = self._clock.monotonic() >= self._next_backup_check or before.role != role_name(site.role)
@@ -200,13 +222,16 @@ class Reconciler:
             self._next_backup_check = self._clock.monotonic() + _BACKUP_CHECK_SECONDS
             self._backups.clear()
         earlier = {each.name: each for each in before.claims}
+        # A forced promotion is in progress, which must succeed even if the bucket does not answer.
         is_failover = request and request.is_running and request.force and before.role != "Primary"
 
         async def complete(entry: ClaimStatus) -> ClaimStatus:
             if entry.shared is None:
                 return entry
             last = earlier.get(entry.name, entry)
-            # A restore that may have begun must keep its source.
+            # At a site that was already the primary in the previous round, a PVC that is not bound is waiting for
+            # CreateVolume to restore `last.backup`. That may have begun, so the backup must not change any more. A PVC
+            # that was bound in the previous round has been served here since, and needs a new search.
             is_restoring = is_primary and before.role == "Primary" and "Bound" not in (entry.state, last.state)
             if last.backup and is_restoring:
                 return entry.model_copy(update={"backup": last.backup, "backup_time": last.backup_time})
@@ -231,12 +256,14 @@ class Reconciler:
         listed = await client.list_backups(volume_path=source.path)
         found = [each for each in listed if each.cluster_id == source.cluster and each.state == backups_pb2.STATE_DONE]
         if source.final:
-            # A repeated demotion saves later writes, but can no longer change the description.
+            # The description that names this backup is frozen once the demotion has begun. A repeated demotion saves
+            # later writes in another backup, which can therefore be found only by its name.
             final = await client.rpc.Get(backups_pb2.BackupRef(backup=source.final))
             later = [each for each in found if each.name.startswith("final-") and each.created_ms > final.created_ms]
             found = [final, *later]
         elif not found and source.origin:
             found = [await client.rpc.Get(backups_pb2.BackupRef(backup=source.origin))]
+        # The list is ordered oldest first. A backup that was fetched by its ID has not been checked for completeness.
         if not found or found[-1].state != backups_pb2.STATE_DONE:
             raise NotFound(
                 "it is a shared PVC without a backup, so it cannot fail over",
@@ -255,6 +282,9 @@ class Reconciler:
             replica = observed.replicas.get(entry.name)
             volume = replica.persistent_volume if replica and entry.state == "Releasing" else None
             is_released = volume is not None and volume.status.phase == "Released"
+            # The next PVC of this name cannot get the volume while the old PersistentVolume exists. With the policy
+            # Delete, the provisioner removes that object, and the guard keeps the volume. With Retain, nobody else
+            # would remove it. Deleting the object does not delete the volume.
             if volume and is_released and volume.spec.persistent_volume_reclaim_policy == "Retain":
                 await self._kube.delete(PersistentVolume, volume.name, uid=volume.uid)
 
@@ -289,7 +319,8 @@ class Reconciler:
     ) -> SiteStatus:
         """Take the next step of a running request."""
         if request.state == "New" and not requests.has_expired(request, site, self._clock.wall()):
-            # The token is stored before it is used, so that a repeated step cannot force anything twice.
+            # The service forces a change only for its current token, and then replaces the token. It is stored in this
+            # round and used in a later one, so that a repeated step cannot force anything twice.
             token = site.force_token if request.force else ""
             now = int(self._clock.wall())
             return _with_request(status, request, state="Preparing", started=now, force_token=token, message="")
@@ -307,7 +338,8 @@ class Reconciler:
         if request.action == "Demote":
             # Shared PVCs travel as backups, so the role changes only after each has a complete one.
             shared = [each.name for each in status.claims if each.shared and observed.find_directory(each.name)]
-            # If the other site has taken over, the backups only preserve the abandoned files.
+            # In a planned move, the other site will restore these backups. If it has taken over already, they only
+            # preserve the abandoned files, and are named `diverged-...` instead of `final-...`.
             is_final = not request.force and site.peer_role != pb.ROLE_PRIMARY
             backups = {
                 name: await self._back_up(namespace, name, request, observed, is_final=is_final) for name in shared
@@ -317,6 +349,7 @@ class Reconciler:
                 if each.state != backups_pb2.STATE_DONE:
                     progress = f"backing up the shared PVC {name}: {each.error.what or f'{each.percent}%'}"
                     return _with_request(status, request, message=progress)
+            # Name the backups in the description now, because the demotion below freezes it.
             if not request.force:
                 await self._rpc.Apply(_describe_group(site, status.claims, request.backups, observed.cluster))
         role = requests.ROLES[request.action]
@@ -346,7 +379,8 @@ class Reconciler:
             create = backups_pb2.CreateBackupRequest(
                 directory=observed.find_directory(name), name=f"{kind}-{request.id}"
             )
-            # With these labels, `kubectl curve restore` would take abandoned files for the newest ones.
+            # `kubectl curve restore` finds the backups of a PVC by these labels. Other backups do not get them, because
+            # it would take their abandoned files for the newest ones.
             if is_final:
                 uid = (await self._kube.require(Namespace, namespace)).uid
                 create.labels.update({**labels_of(observed.claims[name]), NAMESPACE_UID_LABEL: uid})
@@ -390,7 +424,11 @@ def _with_request(status: SiteStatus, request: Request, **changes: object) -> Si
 def _describe_group(
     site: pb.Replication, entries: Sequence[ClaimStatus], final_backups: Mapping[str, str], cluster: str
 ) -> pb.ApplyRequest:
-    """Return the request that sets the PVCs of a primary. Once its demotion has begun, they are final."""
+    """Return the request that tells the service which PVCs the replication (its *group* of volumes) consists of.
+
+    Only a primary sets them, and only until its demotion has begun. Otherwise the request leaves them unchanged.
+    `final_backups` has the ID of a demotion's backup for each shared PVC.
+    """
     change = pb.ApplyRequest(name=site.name)
     if site.role == site.desired_role == pb.ROLE_PRIMARY:
         change.description = claims.encode_shared(entries, final_backups, cluster)

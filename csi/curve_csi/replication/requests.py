@@ -6,6 +6,15 @@ promotion does not wait for that, and leaves the old primary superseded. A drill
 
 A request goes from New through Preparing (its preconditions are checked) and Applied (the snapshotclone service is
 changing the role) to Done or Failed. `site` is that service's record of the replication.
+
+`site.desired_role` is the role that the service has last been asked for, and `site.role` follows when the change is
+complete. `site.peer_role` is the other site's role as last read from the bucket through which the sites communicate.
+
+Shared PVCs are not part of the points. A demotion backs each of them up, records those *final* backups in
+`request.backups`, and only then changes the role. The states of PVCs, such as Conflict, are defined in `claims`.
+
+The step "act" makes the caller carry out the request, and "finish" marks it as done. A "wait" for a precondition turns
+into "fail" after WAIT_SECONDS.
 """
 
 from __future__ import annotations
@@ -34,9 +43,11 @@ def describe_problems(claims: Sequence[ClaimStatus], *states: str) -> str:
 
 def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     """Return whether a requested promotion or demotion has been delayed for so long that it must no longer begin."""
+    # A drill changes no role. A demotion that has started its backups has begun, and they may take long.
     if request.action not in ROLES or request.backups:
         return False
-    # The service may have accepted a call whose reply was lost. It changes its force token when it uses it.
+    # The service may have accepted a call whose reply was lost, and such a request must be followed to its end. The
+    # service replaces its force token when it uses it. An unforced request has none, so only its role is compared.
     is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
     is_overdue = 0 < request.started < now - EXPIRY_SECONDS
     return is_overdue and not (request.state == "Preparing" and is_accepted)
@@ -64,7 +75,8 @@ def decide(
         if site.desired_role != ROLES[request.action]:
             return "fail", "somebody else has changed the role in the meantime"
         is_done = site.role == site.desired_role and site.phase not in (pb.PHASE_PROMOTING, pb.PHASE_DEMOTING)
-        # A failure hides whether the final point has arrived. A new primary serves even while the bucket is down.
+        # The phase Failing hides whether the final point has arrived, so a demotion waits for it to end. A promotion
+        # does not, because a new primary serves even while the bucket is down.
         is_done = is_done and not (request.action == "Demote" and site.phase == pb.PHASE_FAILING)
         return ("finish", "") if is_done else ("wait", site.message)
     if has_expired(request, site, now):
@@ -87,6 +99,7 @@ def decide(
 def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[ClaimStatus]) -> tuple[Step, str]:
     if site.phase == pb.PHASE_SUPERSEDED:
         return "fail", "the other site has been promoted since. Demote the site whose writes you give up"
+    # This site has the data already. The request is a repetition, or takes back a demotion that is not complete.
     if site.role == pb.ROLE_PRIMARY:
         return "act", ""
     if not site.HasField("last_point"):
@@ -97,6 +110,7 @@ def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[Cl
         return "fail", problems
     if problems := describe_problems(claims, "Releasing"):
         return "wait", problems
+    # The remaining checks ensure that no write is lost, which a forced promotion accepts.
     if request.force:
         return "act", ""
     if site.peer_role != pb.ROLE_STANDBY:
@@ -127,7 +141,13 @@ def _check_handover(site: pb.Replication, claims: Sequence[ClaimStatus]) -> str:
 def _check_demotion(
     request: Request, site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
 ) -> tuple[Step, str]:
+    """Check the preconditions of a demotion.
+
+    A planned demotion requires that the other site can take over with all data. A forced one gives up this site's newer
+    writes, so it is held back if this site looks like the one that should stay primary.
+    """
     bound = [each for each in claims if each.bound_to]
+    # This site is a primary that is neither superseded, failing nor changing its role.
     is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
     if request.force:
         if is_working and site.peer_role != pb.ROLE_PRIMARY:
@@ -138,8 +158,9 @@ def _check_demotion(
         return "fail", problems
     elif site.role == site.desired_role == pb.ROLE_PRIMARY and (reason := _check_handover(site, claims)):
         return "wait", reason
-    # A forced demotion fences block volumes, but nothing can fence a shared PVC. Running pods at the site that was
-    # promoted last suggest that the command was meant for the other one.
+    # The pods of shared PVCs must always stop, because nothing can fence them. Those of block PVCs must stop for a
+    # planned demotion of a primary, whose final point must have all writes. A forced demotion fences them instead,
+    # except at a working primary: running pods there suggest that the command was meant for the other site.
     must_stop_all = is_working if request.force else site.role == pb.ROLE_PRIMARY
     for each in claims:
         if each.name in pods and (each.shared or must_stop_all):

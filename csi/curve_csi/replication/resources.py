@@ -15,12 +15,17 @@ from curve_storage.errors import Aborted, FailedPrecondition, NotFound
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
 
 INSTALLATION_LABEL = "csi.installation"
-"""The UID of the driver's namespace, on what its sweep may delete.
+"""The label that marks the replications and drill clones which this installation of the driver has created.
+
+Its value is the UID of the driver's namespace. The driver's periodic cleanup deletes only what has this value.
 
 Drivers of the same name in several Kubernetes clusters may share a Curve cluster, and each sees only its own resources.
 """
 NAMESPACE_LABEL = "csi.replicated-namespace"
-"""The namespace of the PVCs, on the service's replication, which outlives a resource that is replaced at once."""
+"""The label that records the namespace of the PVCs on a replication of the snapshotclone service.
+
+That replication survives if its CurveReplication is deleted and at once created again, perhaps for another namespace.
+"""
 _TAKE_OVER = "csi.curve.io/take-over"
 
 

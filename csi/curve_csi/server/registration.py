@@ -95,6 +95,7 @@ class Registration:
         The kubelet never repeats NodeGetInfo by itself, so a node that is labeled later would never get its zone. It
         also does not retry a failed registration (kubernetes/kubernetes#118317). Errors are logged and retried.
         """
+        # The topology that the kubelet is assumed to have. It is None until the first check, which only records it.
         registered: Mapping[str, str] | None = None
 
         async def refresh() -> None:
@@ -115,7 +116,8 @@ class Registration:
                     await self.close()
                     await self.open()
             except Exception:
-                # It is unknown what the kubelet received at first, so force a new registration.
+                # If the first check fails, it is unknown what the kubelet has received. Assume that it has no topology,
+                # so that finding one later causes a new registration.
                 registered = registered or {}
                 raise
 

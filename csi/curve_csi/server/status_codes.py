@@ -62,6 +62,7 @@ def for_caller(method: str, error: CurveError) -> CurveError:
 
 def _must_be_retried(method: str, error: CurveError) -> bool:
     """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
+    # This is a kind of ResourceExhausted. It refuses a new snapshot or clone outright, so those calls keep the code.
     if isinstance(error, SnapshotSpaceFull):
         return method not in ("CreateVolume", "CreateSnapshot", "CreateVolumeGroupSnapshot")
     # Unless a pool is full, ResourceExhausted means that the MDS or its etcd is overloaded or full.
@@ -70,7 +71,8 @@ def _must_be_retried(method: str, error: CurveError) -> bool:
     # A ConfigError is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
     if isinstance(error, ConfigError):
         return True
-    # Only a refusal guarantees that neither this call nor an earlier one has created a volume or a snapshot.
+    # Only a refusal guarantees that neither this call nor an earlier one has created a volume or a snapshot. An error
+    # that is retryable already has a suitable code.
     if method == "CreateVolume":
         return not (error.retryable or isinstance(error, (*_REFUSALS, SourceNotFound)))
     if method in ("CreateSnapshot", "CreateVolumeGroupSnapshot"):
@@ -78,6 +80,7 @@ def _must_be_retried(method: str, error: CurveError) -> bool:
     # The volume has already grown, but the node has not seen the new size yet.
     if method == "NodeExpandVolume" and isinstance(error, OutOfRange):
         return True
+    # Any other failed precondition would wrongly postpone the expansion until the volume's pods have terminated.
     if method.endswith("ExpandVolume"):
         return isinstance(error, FailedPrecondition) and not isinstance(error, OfflineResizeRequired)
     return False

@@ -2,6 +2,12 @@
 
 A backup is a copy of a snapshot in an object store. The snapshotclone service takes the snapshot, uploads it, and
 describes the result in an index object. `sn`, the number of that snapshot, is 0 until it has been taken.
+
+A backup is *own* if a CSI driver created it. Its CSI ID then contains its name, and that of any other backup contains
+its UUID. A backup whose index is *unreadable* is listed without a name or labels. It could be the one that a call asks
+for, so such a call fails instead of concluding that the backup does not exist.
+
+The *sidecar* is the external-snapshotter, which repeats CreateSnapshot until the backup is ready.
 """
 
 from __future__ import annotations
@@ -126,7 +132,9 @@ class Backups(ABC):
         else:
             backup = _newest_own(await self.find(key)) if key else None
         if backup is None:
-            # One listing must decide, because an index that was unreadable a moment ago may be readable now.
+            # Before reporting NotFound, look for unreadable backups. If the name has a tag (see `find`), only those
+            # with that tag can be meant, and otherwise any can. The name is searched again in the same listing, because
+            # an index that was unreadable a moment ago may be readable now.
             found = await self.find(key if name_tag(key) else "")
             backup = _newest_own([each for each in found if key and each.name == key])
             if backup is None and (damaged := describe_unreadable(found)):

@@ -2,6 +2,10 @@
 
 Kubernetes sends one request for each VolumeSnapshot. Only volumes whose request has arrived are included, because the
 sidecar repeats a request until it has an outcome. No snapshot is therefore taken that Kubernetes never learns about.
+
+Such VolumeSnapshots form a *set*, whose key and size each request knows. The *sidecar* is the external-snapshotter,
+which sends the requests. A request that finds its set incomplete waits briefly and then fails with Aborted, but stays a
+member. A set can therefore be larger than the number of requests that are in progress at a time.
 """
 
 from __future__ import annotations

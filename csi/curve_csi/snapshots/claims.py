@@ -42,7 +42,8 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     """
     if (snapshot := await read_volume_snapshot(parameters)) is None:
         return {}
-    # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
+    # The sidecar keeps retrying for a retained VolumeSnapshotContent, even if a VolumeSnapshot of another PVC now has
+    # the name. The content's name ends with the UID of the VolumeSnapshot for which it was created.
     content = parameters.get(CONTENT_NAME, "")
     if not content.endswith(snapshot.uid):
         raise FailedPrecondition(
@@ -50,6 +51,7 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
             where=content,
             todo="Delete this VolumeSnapshotContent",
         )
+    # This function is called only to start a backup. A creation time shows that an earlier one had been reported.
     if taken := snapshot.status.creation_time:
         raise FailedPrecondition(
             f"the backup that began at {taken} has failed or was deleted",

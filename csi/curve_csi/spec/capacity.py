@@ -33,7 +33,8 @@ def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
             where="capacity_range",
             todo="Raise the limit",
         )
-    # Round up to a whole unit. If that exceeds the limit, round the limit down instead.
+    # Round up to a whole unit, or use the default if no size is required. If that exceeds the limit, round the limit
+    # down instead.
     size = -(-required // step) * step or DEFAULT
     if size > limit:
         size = limit // step * step

@@ -42,6 +42,7 @@ class ClusterHealth:
         relevant = []
         for reason, local_pool, volumes in self._reasons:
             is_affected = volume.id in volumes if volumes else local_pool == own_pool
+            # With these codes, the MDS cannot tell the state of any volume, so they concern local volumes too.
             if is_affected or reason.code in NOT_EVALUATED:
                 relevant.append(reason)
         return _summarize(relevant)

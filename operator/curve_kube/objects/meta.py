@@ -179,6 +179,7 @@ class LabelSelector(Record, frozen=True):
             is_present = expression.key in labels and (
                 not expression.values or labels[expression.key] in expression.values
             )
+            # In and Exists require a match, and NotIn and DoesNotExist forbid one.
             if is_present != (expression.operator in ("In", "Exists")):
                 return False
         return self.match_labels.items() <= labels.items()

@@ -1,4 +1,8 @@
-"""The CSI snapshot metadata service, which tells backup programs which ranges of a snapshot they need to read."""
+"""The CSI snapshot metadata service, which tells backup programs which ranges of a snapshot they need to read.
+
+A *local* snapshot is one that is stored with its volume, as opposed to a backup. `sn` is a snapshot's sequence number,
+which increases with each snapshot of the volume.
+"""
 
 from __future__ import annotations
 

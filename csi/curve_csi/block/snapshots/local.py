@@ -34,7 +34,9 @@ class LocalSnapshots:
     async def take(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
         name = handles.stored_name(request.name)
         source = request.source_volume_id
-        # The snapshot may exist although its volume has been deleted since.
+        # A snapshot schedule may ask for this snapshot to be taken at the same instant as others. This step does that,
+        # and `create` then finds the result, or else takes the snapshot alone. A missing volume is no error here,
+        # because an earlier call may have taken the snapshot before the volume was deleted.
         with suppress(NotFound):
             await sets.take_with_set(self._backend, name, source, request.parameters)
         (snapshot,) = await self.create(name, [source])

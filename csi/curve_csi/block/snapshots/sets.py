@@ -1,6 +1,9 @@
 """Take the snapshots or backups of several block PVCs at one instant, as the runs of a schedule ask for.
 
 Unlike the members of a VolumeGroupSnapshot, those of a set are independent afterwards, and can be backups.
+
+Kubernetes sends a separate request for each member. They wait for each other at `backend.barrier`, and the one that
+completes the set takes all the snapshots in one call to the MDS.
 """
 
 from __future__ import annotations
@@ -47,10 +50,12 @@ async def take_with_set(
     # The annotation has the form KEY/SIZE. Without a valid size, the snapshot is taken alone.
     key, _, size = metadata.annotations.get(SET_ANNOTATION, "").rpartition("/")
     if size not in map(str, range(2, MAX_SET_SIZE + 1)):
+        # An earlier attempt of this request may have joined a set to which the snapshot no longer belongs.
         backend.barrier.leave(name)
         return False
     reference = mds.VolumeRef(id=(await backend.get(source)).id)
     listed = await backend.client.snapshots.List(pb.ListRequest(volume=reference, name=name), timeout=MDS_TIMEOUT)
+    # The snapshot exists if this request is a repetition, and another member has completed the set meanwhile.
     if not listed.snapshots:
         take = partial(_take, backend, for_backup)
         await backend.barrier.join((metadata.namespace, key, for_backup), int(size), name, source, take)
@@ -63,6 +68,7 @@ async def _take(backend: BlockBackend, for_backup: bool, members: Mapping[str, s
     Failures are only logged, because each request then takes its snapshot alone.
     """
     names = {volume_id.parse(source).number: name for name, source in members.items()}
+    # A snapshot for a backup is only reserved. The snapshotclone service deletes it if that backup never starts.
     labels = {RESERVED_LABEL: "true"} if for_backup else {CREATOR_LABEL: backend.driver}
     request = pb.CreateTogetherRequest(names=names, labels=labels, for_backup=for_backup)
     for attempt in range(1, _ATTEMPTS + 1):

@@ -87,12 +87,15 @@ class VolumeSources:
         with suppress(NotFound):
             existing = await self._backend.get_by_path(target.path)
             check_compatible(existing, target, sizes.limit_bytes)
+            # A clone in this status is incomplete, and repeating the request to the MDS completes it. A copy that this
+            # process is following must be waited for below, which also forgets it.
             if existing.status != mds.VOLUME_STATUS_CLONING and target.path not in self._copies:
                 return existing
         if target.path not in self._copies:
             source = await self._resolve(source_id, is_volume=content.HasField("volume"))
             sources.check_fits(source_id, source.size, sizes.limit_bytes)
             target.size = max(target.size, source.size)
+            # A backup has no pool, so it is never cloned.
             if source.pool == (target.pool or DEFAULT_POOL):
                 try:
                     return await self._clone(source, target)

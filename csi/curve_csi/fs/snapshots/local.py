@@ -47,7 +47,8 @@ class DirectorySnapshots:
         # Look for the snapshot first, because its volume may have been deleted since the first call.
         if key not in self._jobs and await self._find(wanted) is None:
             volume, _ = await self._backend.get_source(source)
-            # Kubernetes never reuses a name, so its requests need not depend on all other file systems.
+            # This parameter shows that Kubernetes sent the request. It never reuses a name, so its requests skip a
+            # check that would make them depend on all other file systems.
             if parameters.CONTENT_NAME not in request.parameters:
                 await self._refuse_used_name(wanted, source)
             self._jobs.start(key, partial(self._capture, volume, wanted.name))

@@ -128,6 +128,7 @@ class DirectorySources:
         copy = self._restore_backup if source.kind == "backup" else self._copy
         try:
             await copy(source, volume, size, class_parameters.file_limit(size), report)
+        # These are kinds of ResourceExhausted that must not be converted below.
         except (Overloaded, SnapshotSpaceFull):
             raise
         # With the original status codes, the provisioner would keep trying even after the PVC is deleted.
