@@ -125,6 +125,15 @@ async def test_replacement_ends_without_time_passing_and_happens_once(leak: Leak
     assert leak.value("demo-ca", "tls.crt") == replaced
 
 
+async def test_removing_the_request_is_a_change_whose_end_is_reported(leak: Leak) -> None:
+    leak.request(generation=1)
+    await leak.reconcile(25)
+    first = leak.value("demo-ca", "tls.crt")
+    leak.request()
+    assert await leak.phase_after(25) == "Replaced"
+    assert first not in leak.value("demo-client-tls", "ca.crt")
+
+
 async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate(leak: Leak) -> None:
     old = leak.value("demo-ca", "tls.crt")
     leak.renews = False

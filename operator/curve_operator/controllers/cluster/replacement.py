@@ -41,7 +41,8 @@ def plan_replacement(settings: ClusterSettings, observed: ObservedCluster, plan:
     """Plan the next step of a replacement, and report its progress. `plan` must already have the other Secrets."""
     request = settings.credentials.request
     states = {name: stored_replacement(observed.get(Secret, name)) for name in _key_secrets(settings)}
-    if not request and set(states.values()) == {NEVER_REQUESTED}:
+    # A replacement that the removal of `spec.credentials` has caused ends in an equal state, but must be reported.
+    if not request and all(state is NEVER_REQUESTED for state in states.values()):
         return
     phases = {name: state.phase if state.request == request else Phase.ISOLATING for name, state in states.items()}
     # A failed write can leave one Secret behind. The others wait for it.
