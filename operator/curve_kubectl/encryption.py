@@ -40,6 +40,8 @@ class Encryption:
             # The ID has the form CLUSTER/FILESYSTEM/DIRECTORY, where only the file system is always present.
             filesystem = csi.volume_handle.partition("/")[2].partition("/")[0]
             return self._is_filesystem_encrypted(filesystem)
+        # The driver gives the attribute to every encrypted block volume that it provisions, so its absence is
+        # conclusive.
         if PROVISIONED_BY in volume.metadata.annotations:
             return False
         # One that was written by hand need not have the attribute. Its ID ends with the volume's, in hexadecimal.

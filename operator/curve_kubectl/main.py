@@ -244,10 +244,14 @@ app.add_typer(_key_app, name="key")
 
 
 def find_forwarded(invocation: options.Invocation) -> list[str] | None:
-    """Return the arguments to forward to the `curve` command in a pod, or None if the plugin handles them itself."""
+    """Return the arguments to forward to the `curve` command in a pod, or None if the plugin handles them itself.
+
+    The plugin's own commands are forwarded too if they follow `--`, or if the invocation names a node to run on.
+    """
     first, *rest = invocation.arguments or ["--help"]
     if first == "--":
         return rest
+    # The plugin's `status` prints one summary. Only the one in the pod can wait or watch.
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
     is_own = first in ("-h", "--help", "replication", "trash", *(command.name for command in app.registered_commands))
@@ -259,6 +263,7 @@ def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
     """Run `curve` in a pod with this program's standard streams, and exit with its status."""
     container = kubectl.choose_container(kubectl.list_driver_pods(), node)
     command = [*kubectl.build_curve_command(), *arguments]
+    # The proxy was needed only to find the pod, and the command may run for a long time.
     kubectl.stop_proxy()
     is_binary = any(word.rpartition("=")[2] in _STANDARD_OUTPUT for word in arguments)
     sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=is_binary))

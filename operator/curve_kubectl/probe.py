@@ -37,6 +37,8 @@ JOBS = (
 def find_kubelet_directory(mountinfo: str) -> tuple[str, bool]:
     """Return the kubelet's directory, or "" if it is unknown, and whether mounts below it propagate."""
     for line in mountinfo.splitlines():
+        # `fields[4]` is the mount point, and the propagation flags begin at `fields[6]`. The kubelet mounts the volume
+        # at DIRECTORY/pods/UID/volumes/kubernetes.io~empty-dir/NAME.
         fields = line.partition(" - ")[0].split()
         if fields[4].endswith(f"/kubernetes.io~empty-dir/{MARKER_VOLUME}"):
             return fields[4].rpartition("/pods/")[0], any(field.startswith("shared:") for field in fields[6:])
@@ -49,8 +51,10 @@ def inspect_node(directory: str) -> dict[str, Any]:
     The keys are the fields of `preflight.NodeFacts`. The pod must be privileged and share the host's process IDs.
     """
     kubelet_directory, is_shared = find_kubelet_directory(Path("/proc/1/mountinfo").read_text())
+    # Process 1 is the host's, so all paths from here on are those of the node.
     os.chroot("/proc/1/root")
     enforce = Path("/sys/fs/selinux/enforce")
+    # The directory may not exist yet. Measure the file system on which it would be created.
     existing = next(path for path in (Path(directory), *Path(directory).parents) if path.exists())
     usage = os.statvfs(existing)
     facts = {

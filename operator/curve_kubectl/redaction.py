@@ -25,11 +25,15 @@ class Redactor:
         """
         self._seen: set[str] = set()
         self._credentials: frozenset[str] = frozenset()
+        # This pass only fills `_seen`. The result is frozen, so objects that are redacted later add nothing to it.
         self.redact_object(objects)
         self._credentials = frozenset(self._seen)
 
     def redact_object(self, value: Any, key: str = "") -> Any:
-        """Return a copy of JSON data without environment values, foreign annotations and credentials."""
+        """Return a copy of JSON data without environment values, foreign annotations and credentials.
+
+        `key` is the name under which `value` appears. If that name suggests a credential, the whole value is removed.
+        """
         if isinstance(value, list):
             # In a command line, the name of a value is the preceding option.
             keys = [key, *(each if isinstance(each, str) and each.startswith("--") else key for each in value)]

@@ -20,6 +20,7 @@ _LAYOUT = re.compile(r"([\n\t])")
 _REDRAWING = re.compile(r"([\n\t\r]|\x08 \x08|\x1b\[(?:[0-9;]{0,40}m|2K|1A|\?25[hl]))")
 """What Rich needs for colors, progress bars and live tables, and the echo of the backspace key."""
 _UNFINISHED = re.compile(r"\x1b(?:\[[0-9;?]{0,40})?\Z")
+"""Matches an escape sequence that is cut off at the end of a read. It is held back until the rest arrives."""
 
 
 class OutputFilter:
@@ -46,6 +47,7 @@ class OutputFilter:
         return "".join(self._follow(part) if index % 2 else printable(part) for index, part in enumerate(parts))
 
     def _follow(self, sequence: str) -> str:
+        """Return an allowed control sequence, or "" if it would move the cursor above the stream's own output."""
         if sequence == "\n":
             self._own_lines += 1
         elif sequence == _CURSOR_UP:

@@ -2,6 +2,12 @@
 
 A command writes a request into the status of the CurveReplication, and the CSI controller carries it out. The command
 itself creates and deletes PVCs, with the user's permissions. It continues when it is repeated after an interruption.
+
+The status has an *entry* for each PVC of the replication, whether or not that PVC exists at this site. The entry's
+state is "Reserved" while its data waits for a PVC of that name, and "Bound" once the PVC has it. A `message` says what
+is wrong with it. The data of a block PVC is a volume as of the last *point*, the instant up to which the standby site
+has received all volumes. The data of a shared PVC is a backup. A *drill* tests a failover on copies of that data in
+another namespace.
 """
 
 from __future__ import annotations
@@ -93,7 +99,9 @@ class _Operation:
         wanted = Request(id=str(uuid.uuid4()), action=action, force=force, namespace=namespace)
         last = self._read_status().request
         if last and last.is_running and (last.action, last.force, last.namespace) == (action, force, namespace):
+            # This repeats an interrupted command, so wait for its request instead of making a new one.
             wanted = last
+        # The status holds only one request. A promotion or demotion may replace a running one, but a test must not.
         elif last and last.is_running and action == "Drill":
             raise FailedPrecondition(f"cannot start a drill: `{last.action.lower()}` is running", todo="Wait for it")
         else:
@@ -123,6 +131,8 @@ class _Operation:
 
     def bind_claims(self, user: Kubectl, point: str | None) -> None:
         """Create the missing PVCs of the replication or of a drill, wait until they are bound, and print the result.
+
+        `point` is the time of the block PVCs' data, and is only printed.
 
         Raises:
             FailedPrecondition: Some PVCs cannot be bound. All others are.
@@ -178,18 +188,24 @@ class _Operation:
         claim: PersistentVolumeClaim | None,
         classes: Mapping[str, StorageClass],
     ) -> bool:
-        """Take the next step towards a bound PVC. Return False if only a pod can take it."""
+        """Take the next step towards a bound PVC, and return whether to wait for it.
+
+        A missing PVC is created. A pending one gets a node if its class waits for a pod, and otherwise an annotation
+        that makes the provisioner retry. The result is False if no node can be chosen without a pod.
+        """
         if claim is None:
             manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
             old = manifest["spec"].get("storageClassName", "")
+            # The class is that of --class, or for a block PVC that of the CurveReplication, or else the original one.
             name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
             pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
-            # A class of any other driver would provide an empty volume.
+            # The class must belong to Curve's driver for this kind of PVC. Any other would provide an empty volume.
             if restore.find_drivers([pod]).get(classes.get(name, StorageClass()).provisioner) != bool(entry.shared):
                 raise NotFound(
                     f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
                 )
-            # The ID of a volume contains its pool. Only a former primary can have a local one.
+            # `entry.volume` is the volume's ID, which contains the name of its pool. A standby's copies are in a
+            # replicated pool, so only a former primary can have a local volume.
             if entry.volume and not is_local_pool(entry.volume) and self._is_local(classes[name]):
                 raise FailedPrecondition(
                     f"the StorageClass {name} has local volumes, but the copy is in a replicated pool",

@@ -1,6 +1,11 @@
 """`kubectl curve restore`: create the PVCs of a namespace again from their backups in the bucket.
 
 The command keeps no state of its own, so it continues when it is repeated after an interruption.
+
+A PVC is restored through the CSI driver. The command creates a VolumeSnapshotContent that refers to the backup, a
+VolumeSnapshot for it, and a PVC with that VolumeSnapshot as its data source. The name of the VolumeSnapshot is derived
+from the backup, so a PVC's data source shows whether an earlier command has created it, and from which backup. The two
+helper objects are deleted once the PVC is bound. `run` shows the order of the steps.
 """
 
 from __future__ import annotations
@@ -58,9 +63,13 @@ class Request:
 class Restore:
     """The restore of one PVC into `namespace`.
 
-    `result` is "planned" before the PVC is created, "pending" until it is bound, and then "restored". It is "exists"
-    if another PVC has the name, "needs a pod" if only a pod can choose its place, and otherwise "failed".
-    `history` has all backups of the PVC that match the request.
+    `result` is "planned" before the PVC is created, "pending" until it is bound, and then "restored". It is "exists" if
+    another PVC has the name, "needs a pod" if only a pod can choose its place, and otherwise "failed".
+
+    Attributes:
+        history: All backups of the PVC that match the request.
+        last_event: The provisioner's message that was printed last.
+        local: Whether the class may use a local pool, in which case the command must not choose a node.
     """
 
     backup: ClaimBackup
@@ -79,6 +88,7 @@ class Restore:
         self.report(f"cannot restore the PVC: {cause}")
 
     def is_source_of(self, claim: PersistentVolumeClaim) -> bool:
+        """Return whether a PVC was created from this restore's backup, by this command or an earlier one."""
         return _source_of(claim) == claim_backups.source_name(self.backup, self.namespace)
 
 
@@ -144,6 +154,7 @@ def _check_tenant(restore: Restore, backups: Sequence[ClaimBackup], live_uid: st
         backups: All backups of namespaces with that name, oldest first.
         live_uid: The UID of the namespace, or "" if it does not exist.
     """
+    # If the namespace does not exist, the one that made the newest backup counts as the present one.
     present_uid = live_uid or backups[-1].namespace_uid
     if restore.backup.namespace_uid == present_uid:
         return
@@ -168,6 +179,8 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
             source = sources.get(_source_of(claim), each.backup)
             if source != each.backup and not source.shared:
                 earlier[each.namespace] = source
+            # Follow the restore that is under way. A PVC that is already bound to an older backup is reported below as
+            # existing.
             if claim.status.phase != "Bound":
                 each.backup = source
         name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
@@ -177,6 +190,7 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
         elif claim and not each.is_source_of(claim):
             each.result = "exists"
             each.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
+        # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
         elif drivers.get(each.storage_class.provisioner) != each.backup.shared:
             each.fail(
                 f"this Curve cluster has no StorageClass {name!r} for {'shared' if each.backup.shared else 'block'} "
@@ -184,6 +198,8 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
             )
         elif claim:
             each.result = "restored" if claim.status.phase == "Bound" else "pending"
+    # A schedule backs up the block PVCs of a namespace at one instant. Restoring some of them from one run and the rest
+    # from a later one loses that consistency, for example between a database and its replica.
     unfinished = {each.namespace for each in restores if each.result == "planned" and not each.backup.shared}
     _warn(
         [
@@ -221,7 +237,7 @@ def mark_local(curve: Curve, restores: Sequence[Restore]) -> None:
     A pool that does not exist yet also counts, because it may be local.
     """
     named = [each for each in restores if each.storage_class.parameters.get("pool")]
-    # A local pool is listed only with its node.
+    # A local pool is listed only as POOL@NODE, so the plain name that a class gives it is not in the list.
     listed = {each["name"] for each in curve("pool", "list")} if named else set()
     for each in named:
         each.local = each.storage_class.parameters["pool"] not in listed
@@ -301,7 +317,11 @@ def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None
 
 
 def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
-    """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods."""
+    """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods.
+
+    A class with WaitForFirstConsumer provisions nothing until a PVC has a node. If the volume will be reachable from
+    every node, any ready one serves that purpose.
+    """
     if storage_class.allowed_topologies or storage_class.parameters.get("accessibility") == "zone":
         return ""
     nodes = user.list(Node, labels=selectors.match_labels({f"topology.{storage_class.provisioner}/reachable": "true"}))

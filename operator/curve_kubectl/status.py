@@ -24,7 +24,9 @@ from curve_storage.diagnosis.rules.kubernetes import CONDITION_CODES
 from curve_storage.units import format_size
 
 _ACTIVITY_CONDITIONS = ("Progressing", "Reconciling")
+"""The conditions that only say whether work is going on. Neither of their values is a problem."""
 _NEGATIVE_CONDITIONS = ("Stalled", "DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked")
+"""The conditions that report a problem when True. All others do so when False."""
 
 
 class Summary(Struct, kw_only=True):
@@ -62,6 +64,7 @@ def summarize(states: Sequence[ClusterState], objects: Sequence[KubeObject], nam
     ]
     remaining = state.values("curve_rebuild_remaining_bytes")
     copied = sum(state.values("curve_rebuild_bytes_total")) - sum(before.values("curve_rebuild_bytes_total"))
+    # Folding moves each finding that is merely the effect of another into that one's `effects`.
     causes = fold(derive_findings(state, before))
     return Summary(
         time=state.time,
@@ -95,6 +98,7 @@ def render(summary: Summary) -> Group:
     reasons = {reason.code for reason in summary.status.reasons} if summary.status else set()
     for finding in summary.findings:
         rows += [(finding.severity, finding.summary), ("", finding.evidence)]
+        # Of a cause's effects, show only those that the MDS gives as reasons for its health.
         rows += [("", effect.evidence) for effect in finding.effects if effect.code in reasons]
     if summary.claim_problems:
         rows.append(("single PVCs", f"{summary.claim_problems} with problems"))

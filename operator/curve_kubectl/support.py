@@ -45,6 +45,7 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
     problems: list[str] = []
     selected = _select_objects(collector)
     objects = asyncio.run(_read_manifests(collector, selected, problems))
+    # The redactor erases from all logs what it takes for a credential, so it must not learn from tenants' objects.
     trusted = (None, "", collector.namespace)
     redactor = Redactor([each for each in objects if each["metadata"].get("namespace") in trusted])
 
@@ -104,6 +105,7 @@ async def _read_manifests(collector: Collector, selected: Sequence[KubeObject], 
     async with KubeClient(ProxyConnection(collector.socket)) as kube:
         for kind in (*kinds, *_WORKLOADS):
             is_workload = kind in _WORKLOADS
+            # A kind that could not be listed in all namespaces may still be readable in Curve's own.
             namespace = collector.namespace if is_workload or kind.resource.kind in collector.failures else ""
             try:
                 async for manifest in kube.list_manifests(kind, namespace, missing_ok=True):

@@ -1,4 +1,9 @@
-"""`kubectl curve trash`: list deleted block PVCs, and restore one from the spec that its volume has recorded."""
+"""`kubectl curve trash`: list deleted block PVCs, and restore one from the spec that its volume has recorded.
+
+A volume in the trash keeps the name and the spec of its former PersistentVolume in its labels. A restore creates that
+PersistentVolume and a PVC again, bound to each other, and then takes the volume out of the trash. The recorded spec is
+not trusted, so only its checked parts are used.
+"""
 
 from __future__ import annotations
 
@@ -123,6 +128,7 @@ def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: st
             todo=f"See what can be restored: kubectl curve trash list -n {shell_word(user.namespace)}",
         )
     claim = matching[-1]
+    # Naming the PersistentVolume instead of the PVC is how the user confirms that the tenant is the same.
     if kind == "pvc" and _is_namespace_newer(user, claim):
         raise FailedPrecondition(
             f"cannot restore {target}: it belonged to an earlier namespace named {user.namespace}, and may have "
@@ -132,6 +138,7 @@ def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: st
     name = new_name or claim.name
     checked = _check_spec(user, claim, drivers)
     volume_manifest, claim_manifest = restoring_manifests(claim, checked, user.namespace, name)
+    # Either object may be left from an interrupted call. It is reused if it belongs to this restore.
     old_claim = user.get(PersistentVolumeClaim, name)
     old_volume = user.get(PersistentVolume, claim.persistent_volume)
     if old_claim and old_claim.spec.volume_name != claim.persistent_volume:

@@ -1,4 +1,10 @@
-"""Find the reasons for which a migration must not begin, before anything is changed."""
+"""Find the reasons for which a migration must not begin, before anything is changed.
+
+A migration copies the *source*, which is the PVC's present PersistentVolume, to a new volume, and then creates the PVC
+again on that. The source is retained as an *old volume*, to which `--back-to` can return. While the migration runs, the
+source is reserved for a temporary PVC in Curve's namespace, and an annotation on it holds the *record* of the progress.
+These checks run only while there is no record. See `plan` for the steps.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +46,8 @@ def find_source(request: Request, observed: Observed) -> tuple[PersistentVolumeC
         raise NotFound("cannot migrate a PVC that does not exist", todo="Check its name, and --namespace")
     volume = observed.volumes.get(claim.spec.volume_name)
     holder = claim_ref_of(volume) if volume else ObjectReference()
+    # The first step writes this reservation and the record in one update. A reservation without a record therefore
+    # means that something has removed the annotation.
     if volume and holder.namespace == request.curve_namespace and SOURCE_CLAIM.fullmatch(holder.name):
         patch = {"spec": {"claimRef": {"namespace": claim.namespace, "name": claim.name, "uid": claim.uid}}}
         raise FailedPrecondition(
@@ -85,6 +93,7 @@ def check_start(request: Request, observed: Observed, claim: PersistentVolumeCla
 
 
 def _check_replication(request: Request, observed: Observed) -> None:
+    """Refuse a PVC that belongs to a CurveReplication. One that is listed as "Unsupported" is not replicated."""
     for replication in observed.replications:
         members = SiteStatus.model_validate(replication.status).claims
         is_member = any(each.name == request.name and each.state != "Unsupported" for each in members)
@@ -96,6 +105,7 @@ def _check_replication(request: Request, observed: Observed) -> None:
 
 
 def _check_old_volume(request: Request, observed: Observed) -> None:
+    """Refuse `--back-to` unless it names an old volume that still belongs to the PVC and keeps its data."""
     usable = [
         each.name
         for each in observed.labelled
@@ -159,7 +169,8 @@ def _check_unclaimed_volumes(request: Request, observed: Observed) -> None:
 
 
 def _check_size(request: Request, claim: PersistentVolumeClaim, source: PersistentVolume) -> None:
-    # A PVC that a controller creates with the original request must fit the new volume.
+    # A raw device is copied byte for byte, so it needs its whole capacity. Files may fit into less, but a controller
+    # that creates the PVC again uses the original request, which must fit the new volume.
     minimum = capacity_of(source) if claim.spec.volume_mode == "Block" else claim.spec.resources.requests.storage
     if request.size and parse_bytes(request.size) < parse_bytes(minimum):
         raise InvalidArgument(f"cannot shrink the PVC to {request.size}", todo=f"Use a --size of at least {minimum}")
@@ -173,6 +184,7 @@ def _check_quotas(request: Request, observed: Observed, claim: PersistentVolumeC
     for quota in observed.quotas:
         for key in sorted(after.keys() & quota.status.hard.keys()):
             needed = parse_bytes(quota.status.used.get(key)) - before.get(key, 0) + after[key]
+            # A quota with a scope selector may not apply to this PVC at all, so it is not a reason to refuse.
             if needed > parse_bytes(quota.status.hard[key]) and quota.spec.scope_selector is None:
                 raise ResourceExhausted(
                     f"cannot migrate the PVC, because it would exceed {key} of the ResourceQuota {quota.name}",

@@ -24,12 +24,14 @@ from curve_storage.units import MiB, format_size
 
 _REPORT_SECONDS = 5.0
 _BLKSSZGET = 0x1268
+"""The ioctl that returns the logical sector size of a block device."""
 _RSYNC = (
     *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--delete"),
     # These attributes belong to the node or to one kind of file system. --acls copies the POSIX ACLs among them.
     *(f"--filter=-x {name}" for name in ("system.*", "security.selinux", "trusted.SGI_*", "btrfs.*")),
 )
 _RSYNC_PROGRESS = re.compile(r"\s*([\d,]+) +\d+% (?:.*xfr#(\d+))?")
+"""Matches a line of `--info=progress2`. The groups are the bytes and the number of files copied so far."""
 
 
 class _Progress:
@@ -124,6 +126,7 @@ class _Verifier:
             self._progress.report(f"verifying: {_format_share(self._done, self._size)}, in file {self._files}")
             piece = original.read(MiB)
             if not piece or piece != copy.read(len(piece)):
+                # The files match if the loop ended at the end of `original`, and not at a difference.
                 return not piece
             self._done += len(piece)
 
@@ -149,6 +152,7 @@ def verify_contents(source: Path, target: Path, size: int) -> None:
             continue
         with (source / path).open("rb") as original, (target / path).open("rb") as copy:
             if not verifier.is_same(original, copy):
+                # rsync skips a file whose size and time match, so it would never repair this one.
                 os.truncate(target / path, 0)
                 different = different + 1
                 first = first or str(path)
@@ -240,6 +244,7 @@ def copy_device(source: Path, target: Path) -> str:
         copy.flush()
         original.seek(0)
         copy.seek(0)
+        # Drop the cached source too, so that the comparison reads both sides from their storage.
         _flush(original.fileno())
         if not _Verifier(size).is_same(original, copy):
             raise Corruption(

@@ -1,7 +1,10 @@
 """Build the PVCs and the pod of a migration.
 
+A migration copies the *source*, a PVC's present PersistentVolume, to a new one, the *target*. It then creates the PVC
+again, bound to the *destination*: normally the target, but an earlier volume if the user goes back or cancels. The
+module `plan` chooses these steps.
+
 The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
-The module `plan` defines these terms.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ def build_final_claim(
     if deleted_owners:
         metadata["ownerReferences"] = [each for each in migration.owners if each["uid"] not in deleted_owners]
     requested = migration.size or migration.claim["spec"]["resources"]["requests"]["storage"]
+    # Kubernetes does not bind a PVC to a volume that is smaller than its request, as an old volume may be.
     size = min(requested, capacity_of(destination), key=parse_bytes)
     return _build_claim(metadata, migration, size, **_binding_fields(destination))
 
@@ -90,9 +94,11 @@ def build_target_claim(request: Request, migration: Migration, source: Persisten
     spec: dict[str, Any] = {"storageClassName": migration.to_class}
     if migration.attributes_class:
         spec[ATTRIBUTES_CLASS] = migration.attributes_class
+    # The pod must write the copy. The volume gets the PVC's own access modes when it is handed to the PVC.
     if migration.claim["spec"]["accessModes"] == ["ReadOnlyMany"]:
         spec["accessModes"] = ["ReadWriteMany"]
     metadata = _temporary_metadata(request, migration.target_claim)
+    # With this, the cleanup can check that the source still exists before it discards an unused copy.
     metadata["annotations"][MIGRATION_SOURCE_KEY] = source.name
     return _build_claim(metadata, migration, migration.size or capacity_of(source), **spec)
 
@@ -103,6 +109,7 @@ def build_copy_pod(
     """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
     pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
+    # The pod's success counts only for this volume, and not for one that has replaced it since.
     pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name
     return pod
 

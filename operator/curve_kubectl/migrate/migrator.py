@@ -1,4 +1,9 @@
-"""Migrate one PVC: observe the objects, and take the next step until none is left."""
+"""Migrate one PVC: observe the objects, and take the next step until none is left.
+
+`plan.choose_step` makes every decision, and this module does the reading and writing. The progress is in the *record*,
+an annotation on the PersistentVolume that is being copied. That volume, the PVC's old volumes and the temporary objects
+carry a label with a hash of the PVC's name, by which any later command finds them.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class Migrator:
         self._request = request
         self._drivers = drivers
         self._selector = selectors.match_labels({MIGRATION_KEY: request.key})
+        # True until this command has seen a record. Only then may it start a migration or repeat a failed copy.
         self._is_new_command = True
         self._last_report = ""
 
@@ -50,6 +56,7 @@ class Migrator:
             CurveError: The migration cannot begin or continue.
         """
         seen: set[str] = set()
+        # `progressed` is the time of the last new message, and `succeeded` that of the last step without an error.
         progressed = succeeded = time.monotonic()
         while True:
             try:
@@ -90,7 +97,8 @@ class Migrator:
     def observe(self) -> Observed:
         """Read the Kubernetes objects that the migration involves. Raises CurveError.
 
-        They are read again if the PersistentVolumes that record the migration have changed in the meantime.
+        The objects cannot be read atomically, and another command may advance the same migration meanwhile. They are
+        therefore read again until the labelled PersistentVolumes, which hold the record, are the same before and after.
         """
         labelled = self._user.list(PersistentVolume, labels=self._selector)
         while True:
@@ -106,7 +114,8 @@ class Migrator:
             if name and name not in volumes and (volume := self._user.get(PersistentVolume, name)):
                 volumes[name] = volume
 
-        # A volume that may be reserved is read before its PVC, so that a binding in between makes the update fail.
+        # Read the destination before the PVC. If Kubernetes binds the two in between, a patch that is based on this
+        # observation carries an outdated version of the volume and fails, instead of undoing the binding.
         if found := find_migration(labelled):
             add_volume(found[1].destination)
         manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
@@ -124,6 +133,7 @@ class Migrator:
                 observed = replace(observed, deleted_owners=deleted)
             pod = temporary_pods.get(migration.pod) or temporary_pods.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
+        # No migration is recorded, so read what `checks` needs to decide whether one may begin.
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
@@ -154,6 +164,7 @@ class Migrator:
         return owner is None or owner.uid != reference["uid"] or owner.is_deleting
 
     def _add_report(self, observed: Observed, pod: Pod) -> Observed:
+        """Return `observed` with the pod's last log line or, while it is pending, the warning that explains why."""
         if phase_of(pod) == "Pending":
             pending = {each.uid for each in observed.temporary.values() if phase_of(each) == "Pending"}
             events = self._curve.list_events({"type": "Warning"})
@@ -200,6 +211,7 @@ class Migrator:
             with suppress(AlreadyExists):
                 client.create(item)
             return
+        # The object has changed or is gone. The next observation shows that, and leads to another step.
         with suppress(Aborted, NotFound):
             if step.action == "patch":
                 client.patch(PersistentVolume, item["metadata"]["name"], step.patch)
@@ -217,6 +229,7 @@ class Migrator:
 
     def _pause_after(self, error: CurveError, succeeded: float) -> None:
         """Wait before a failed request is repeated, or raise its error if there has been no success for long."""
+        # Before a record has been seen there is nothing to finish, so a missing permission is reported at once.
         is_final = self._is_new_command and isinstance(error, PermissionDenied)
         if is_final or time.monotonic() - succeeded > _RETRY_SECONDS:
             raise type(error)(f"{error.where}: {error.what}", todo=error.todo or HOW_TO_CONTINUE) from error

@@ -12,6 +12,16 @@ itself after a cancellation.
 A migration goes through four stages. `_start` writes the record and takes the source away from the PVC. `_copy` fills
 the target and records the destination. `_switch` creates the PVC again, bound to the destination. `_finish` restores
 the reclaim policy and removes the record.
+
+All of this works through the `claimRef` of a PersistentVolume, which Kubernetes interprets as follows:
+
+- With a PVC's name but no UID, the volume is *reserved*: it is Available, but only a PVC of that name can bind to it.
+- With the UID of an existing PVC, it belongs to that PVC.
+- With any other UID, it is *Released*. Nothing can bind to it, and its data survives only under the policy Retain.
+
+`_start` points the source's `claimRef` at a temporary PVC in Curve's namespace. The user's PVC thereby loses its
+volume, so no pod can start with it. The copy can be trusted only while the source stays *held* in this way. A PVC's
+volume and class are immutable, so `_switch` has to delete the PVC and create it again.
 """
 
 from __future__ import annotations
@@ -85,11 +95,16 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         return step
     destination = observed.volumes.get(migration.destination)
     is_cancelled = migration.destination == source.name
+    # A destination is recorded, and the PVC can still get it.
     has_destination = destination is not None and (is_cancelled or _is_usable(request, migration, destination))
-    # Until the PVC has the destination, someone can give it the source again, which makes the copy out of date.
+    # If the source is no longer held, someone has given it back to the PVC, and a pod may have written to it since the
+    # copy. That is expected after a cancellation. Once the PVC names the destination it is too late to stop, and
+    # `_finish` marks the source as diverged instead.
     has_switched = destination and observed.claim and observed.claim.spec.volume_name == migration.destination
     is_held = is_reserved_for(source, request.curve_namespace, migration.source_claim)
     is_stale = not is_held and not is_cancelled and not has_switched
+    # Going back to the source cancels the migration, unless it has a sound destination. Such a migration must be
+    # finished first, because the PVC may already use that volume.
     if request.back_to == source.name and (is_stale or not has_destination):
         return _cancel(request, observed, source, migration, destination if has_destination else None)
     if migration.destination and not has_destination:
@@ -130,9 +145,11 @@ def _cancel(
     """Return the next step in cancelling a migration, which retains both volumes and gives the PVC its old one."""
     if policy_of(source) != "Retain":
         return _patch(source, f"retaining pv/{source.name}", persistentVolumeReclaimPolicy="Retain")
+    # Withdraw the destination's reservation, or the PVC could bind to it. `_release` uses the volume's own UID.
     if destination and claim_ref_of(destination).uid != destination.uid:
         return _release(request, destination)
-    # Whatever has deleted the PVC may delete the new one too.
+    # The source gets its former policy back only if the original PVC is intact. Whatever has deleted that PVC may
+    # delete the new one too, and the policy Delete would then destroy the data.
     original = _find_original(observed, migration)
     policy = migration.source_policy if original and not original.is_deleting else "Retain"
     cancelled = replace(migration, destination=source.name, destination_policy=policy, size="")
@@ -200,10 +217,13 @@ def _delete_leftover(observed: Observed, migration: Migration | None, source_nam
     if migration:
         # Keep the source bound, so that deleting it cannot remove the record.
         needed = {migration.source_claim}
+        # The objects of the copy are needed until it is verified. After a cancellation, they are removed only when the
+        # record is gone.
         if migration.destination in ("", source_name):
             needed |= {migration.target_claim, migration.pod, migration.binding_pod}
     leftovers = [item for name, item in sorted(observed.temporary.items()) if name not in needed]
-    # All policies come first, because the deletion of a pod can complete that of a PVC.
+    # Deleting a PVC applies the reclaim policy of its volume, so that must be Retain unless the volume is an unused
+    # copy. All policies are set before anything is deleted, because the deletion of a pod can complete that of a PVC.
     for item in leftovers:
         if isinstance(item, PersistentVolumeClaim) and (volume := observed.volume_of(item)):
             is_destination = migration and volume.name == migration.destination
@@ -225,12 +245,16 @@ def _is_redundant_copy(observed: Observed, claim: PersistentVolumeClaim, volume:
 def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
     """Return the step that records a new migration, or the result if the PVC already has the requested volume."""
     claim, source = checks.find_source(request, observed)
-    # A destination is still reserved if its record was lost.
+    # If a record was lost, its destination is still reserved, and a new PVC of this name would bind to that stale copy.
     for old in observed.labelled:
         if is_reserved_for(old, request.namespace, request.name) and not claim_ref_of(old).uid:
             return _release(request, old)
+    # Going back to another volume is one of the remedies for a diverged volume, so that is not refused.
     if request.back_to in ("", source.name):
         _check_old_volumes(request, observed)
+    # The PVC already has the requested volume, which is also how every migration ends. If only the volume has the
+    # class, a controller has created the PVC again with its old one. The command that did the migration reports that,
+    # and a new command migrates once more to correct it.
     if request.back_to == source.name or (
         request.to_class
         and request.to_class == class_of(source)
@@ -253,6 +277,8 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
         node=request.node,
         attributes_class=claim.spec.volume_attributes_class_name if is_same_driver else "",
     )
+    # These objects are only created in a dry run, so that a refusal comes before the PVC has lost its volume. A
+    # placeholder stands for the new volume.
     if request.back_to:
         planned = [manifests.build_final_claim(migration, observed.volumes[request.back_to])]
     else:
@@ -277,6 +303,7 @@ def _summarize_claim(observed: Observed) -> Manifest:
 
 
 def _check_old_volumes(request: Request, observed: Observed) -> None:
+    """Raise FailedPrecondition while an old volume is marked as diverged, until the user chooses it or the copy."""
     for old in observed.labelled:
         if MIGRATION_DIVERGED_KEY in old.metadata.annotations:
             raise FailedPrecondition(
@@ -299,6 +326,7 @@ def _copy(request: Request, observed: Observed, source: PersistentVolume, migrat
     # A pod may have started between the checks and the first update of the source.
     if users := checks.find_users(request, observed):
         return _wait_for_deletion(users)
+    # An old volume needs no copy, and becomes the destination at once.
     if migration.back_to:
         return _decide(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
     source_claim = observed.temporary_claims.get(migration.source_claim)
@@ -315,6 +343,7 @@ def _copy(request: Request, observed: Observed, source: PersistentVolume, migrat
     target = observed.volume_of(observed.temporary_claims[migration.target_claim])
     binding_pod = observed.temporary_pods.get(migration.binding_pod)
     if target is None:
+        # A class with WaitForFirstConsumer provisions only for a pod, so a pod that does nothing stands in.
         if binding_pod is None:
             return Step("create", "waiting for the new volume.", manifests.build_binding_pod(request, migration))
         return Step("wait", "waiting for the new volume.", warning=observed.pod_warning)
@@ -341,6 +370,7 @@ def _copy(request: Request, observed: Observed, source: PersistentVolume, migrat
             todo=f"The old volume is unchanged. Repeat the command to try again. {explain_cancelling(request, source)}",
         )
     if phase_of(pod) == "Succeeded":
+        # Data that was retained stays so. Otherwise the new volume keeps the policy of its class.
         policy = "Retain" if migration.source_policy == "Retain" else policy_of(target)
         return _decide(observed, source, migration, target.name, policy, observed.pod_report or "copied")
     if phase_of(pod) == "Pending":
@@ -373,7 +403,8 @@ def _reserve(
     """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
     is_candidate = claim is not None and claim.spec.volume_name in ("", volume.name)
     uid = claim.uid if claim and is_candidate else None
-    # Kubernetes fills in the UID of a pending PVC by itself, but not that of a PVC that has lost its volume.
+    # `needed` is the UID to write. Kubernetes fills in that of a pending PVC by itself, but not that of a PVC that has
+    # lost its volume. A PVC that names another volume gets none, so the reservation is for its successor.
     needed = uid if claim and phase_of(claim) != "Pending" else None
     if is_reserved_for(volume, namespace, name) and (claim_ref_of(volume).uid or None) in (uid, needed):
         return None
@@ -411,6 +442,7 @@ def _switch(
             return _wait_for_deletion(users)
         finalizers = ", ".join(claim.metadata.finalizers)
         return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
+    # The PVC names another volume. It must be deleted, which is done only if it is the original one.
     if (bound := claim.spec.volume_name or destination.name) != destination.name:
         if claim.uid != migration.claim["uid"]:
             raise AlreadyExists(
@@ -421,7 +453,9 @@ def _switch(
         # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
         if phase_of(destination) != "Available":
             return Step("wait", f"waiting for pv/{destination.name} to become available")
-        # Once the PVC is unbound, a cancellation must change its version, so a deletion that arrives late fails.
+        # The deletion below applies only to the observed version of the PVC. A PVC that is still Bound would keep its
+        # version through a concurrent cancellation, and a late deletion would then succeed. An unbound one gets a new
+        # version when it is bound again.
         if phase_of(claim) == "Bound":
             return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
         return _delete(claim, "deleting the PVC, whose volume is retained")

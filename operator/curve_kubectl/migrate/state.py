@@ -1,4 +1,9 @@
-"""Define the inputs of a migration's decisions: the request, the recorded progress and the observed objects."""
+"""Define the inputs of a migration's decisions: the request, the recorded progress and the observed objects.
+
+A migration copies the *source*, a PVC's present PersistentVolume, to a new one, the *target*. A pod in Curve's
+namespace does that through two temporary PVCs. The PVC is then created again on the *destination*, which is the target
+unless the user goes back or cancels. The source is retained as an *old volume*. See `plan` for the steps.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +107,7 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def binding_pod(self) -> str:
+        """The name of the idle pod that makes a class with WaitForFirstConsumer provision the target."""
         return f"{self.prefix}-bind"
 
     def encode(self) -> str:

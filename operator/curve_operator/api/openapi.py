@@ -7,7 +7,9 @@ from typing import Any
 from pydantic import BaseModel
 
 DROPPED = ("title", "discriminator", "$defs", "additionalProperties", "const")
+"""The keywords that are not copied. `_convert` translates those that a CRD can express."""
 RULES = "x-kubernetes-validations"
+"""The keyword that holds the CEL validation rules of a field."""
 
 
 def structural(model: type[BaseModel], *, defaults: bool = True) -> dict[str, Any]:
@@ -25,6 +27,7 @@ def structural(model: type[BaseModel], *, defaults: bool = True) -> dict[str, An
 
 
 def _normalize_defaults(schema: dict[str, Any], keep: bool) -> None:
+    """Remove all defaults from a schema in place or, with `keep`, build each object's default from its fields."""
     for child in [*schema.get("properties", {}).values(), schema.get("items"), schema.get("additionalProperties")]:
         if isinstance(child, dict):
             _normalize_defaults(child, keep)
@@ -71,6 +74,7 @@ def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any
         result["type"] = "object"
     elif isinstance(merged.get("additionalProperties"), dict):
         result["additionalProperties"] = _convert(merged["additionalProperties"], definitions)
+        # The API server estimates the cost of a CEL rule from the largest possible value, so a map needs a bound.
         result.setdefault("maxProperties", 100)
     if "items" in merged:
         result["items"] = _convert(merged["items"], definitions)

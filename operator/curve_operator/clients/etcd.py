@@ -58,6 +58,7 @@ async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, mem
         *(_query_member(settings, observed, address) for address in addresses_by_member.values())
     )
     replies = {name: reply for name, reply in zip(addresses_by_member, found, strict=True) if isinstance(reply, _Reply)}
+    # The member list is read linearizably, so a single reply that contains it proves that a quorum exists.
     if not any(reply.members for reply in replies.values()):
         return EtcdView(
             error=next((each for each in found if isinstance(each, str)), "no quorum of members is responding")
@@ -84,6 +85,7 @@ def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
         members.append(ReportedMember(each.ID, name, each.isLearner, bool(each.clientURLs)))
         if reply := replies.get(name):
             status = reply.status
+            # A member counts as responding only if its pod runs as that very member and knows a leader.
             if (status.header.cluster_id, status.header.member_id) == (cluster, each.ID) and status.leader:
                 statuses[name] = MemberStatus(
                     reply.address, status.leader == each.ID, status.dbSize, status.dbSizeInUse
@@ -169,6 +171,7 @@ def _secret(settings: ClusterSettings, observed: ObservedCluster) -> Secret | No
 
 
 def _channel(settings: ClusterSettings, observed: ObservedCluster, address: str) -> aio.Channel:
+    # Connect directly and afresh, without the reconnection backoff of other channels. gRPC must not repeat a change.
     options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0), ("grpc.use_local_subchannel_pool", 1)]
     if not settings.tls:
         return aio.insecure_channel(address, options=options)

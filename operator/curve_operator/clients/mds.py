@@ -107,6 +107,7 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
             )
             paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:MAX_VOLUME_NAMES]
         filesystems: tuple[str, ...] = ()
+        # These are the paths of the volumes on which object servers keep file contents. They have a label for that.
         stores: tuple[str, ...] = ()
         if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):
             listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
@@ -162,6 +163,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 server=item.server,
                 zone=item.zone,
                 pool=item.pool,
+                # A daemon stays online through a few missed heartbeats, but must have sent at least one.
                 online=item.online != pb.ONLINE_STATE_OFFLINE and item.last_heartbeat_ms > 0,
                 state=_DISK_STATES.get(item.disk, "error"),
                 format_percent=item.format_percent,

@@ -1,4 +1,8 @@
-"""The interface that every component implements, and helpers that the implementations share."""
+"""The interface that every component implements, and helpers that the implementations share.
+
+A component is one kind of daemon. Each reconcile calls `advance` on the components in a fixed order: etcd, the MDS,
+chunkservers, metaservers and the snapshotclone service. That only adds actions to a plan, and performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +53,12 @@ class PlanContext:
 
     @cached_property
     def membership(self) -> MemberList:
+        """The operator's list of etcd members, brought up to date with what etcd and the pods report."""
         return sync_members(self.etcd)
 
     @cached_property
     def etcd_next(self) -> NextChange:
+        """The one change to make to etcd in this reconcile, or what it must wait for."""
         return next_change(self.etcd, self.membership) if self.membership.members else NextChange()
 
     @property
@@ -158,6 +164,7 @@ def report_readiness(
         what: The plural noun for the daemons in the message.
         good: Whether enough daemons are ready for the component to work.
         hint: Advice to append to the message.
+        type_: The type of the condition.
     """
     if ready >= desired and good:
         plan.conditions.append(ConditionUpdate(type_, True, "AllReady", f"{ready}/{desired} {what} ready"))
@@ -174,6 +181,7 @@ def report_readiness(
     text = f"{ready}/{desired} {what} ready" + (f" ({'; '.join(reasons[:MAX_REASONS_SHOWN])})" if reasons else "")
     text += f": {hint}" if hint else ""
     plan.wait_for(text)
+    # SOME_MISSING degrades the cluster's health, so it is not used for pods that only appear to be unready.
     reason = SOME_MISSING if ready + _count_wrongly_unready(observed, component) < desired else "SomeReady"
     plan.conditions.append(ConditionUpdate(type_, good, reason if good else "NotReady", text))
 

@@ -82,6 +82,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     daemons = daemons_of(context.settings)
     blocker = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
     pools = [*pools_of(storage), *local_pools_of(layout.slots)]
+    # Removed disks are drained first. `leaving` are those whose daemons must keep running until that has finished.
     disks = DiskSet("DisksRemoved", layout.slots, layout.removed, pools, layout.missing_nodes)
     leaving = [item for item in plan_scale_in(context.observed, disks, context.now, plan) if not item.is_local]
     progress = daemons.plan_rollout(context, plan, slots, leaving, blocker)
@@ -102,6 +103,7 @@ def _plan_pools(context: PlanContext, plan: Plan, daemons: ReplicaServers, *, md
         )
         for pool in pools
     ]
+    # The worst are the pools that are missing or unknown, or else the degraded ones, or else all.
     worst = [each for each in found if not each.ok] or [each for each in found if each.reason != "Healthy"] or found
     return replace(worst[0], message="; ".join(each.message for each in worst))
 
@@ -148,7 +150,7 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         reader.problems.append(
             f"a disk names the pool {name}, which is not in storage.pools: add it, or correct the name"
         )
-        # The disks must not count as removed meanwhile.
+        # Only disks of known pools are placed. Without this placeholder, the status would list these as removed.
         pools[name] = Pool(name=name)
     if used and DEFAULT_POOL not in used:
         reader.problems.append(f"the pool {DEFAULT_POOL} has no disks: list at least one disk without `pool`")
@@ -210,6 +212,7 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
                 f"storage.volumeClaimSets cannot use the local pool {pool.name}, because their chunkservers move "
                 "between nodes: choose another pool, or let the application use their StorageClass directly"
             )
+        # Chunkservers on PVCs are forced onto separate nodes only if the spec gives them no zones.
         if pool.name in in_zones and pool.zone_count < pool.replica_count:
             reader.problems.append(
                 f"storage.pools[{pool.name}].zones {pool.zones} would let two replicas in one zone share a node: "

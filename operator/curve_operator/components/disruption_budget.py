@@ -9,6 +9,13 @@ node goes first. With one budget each, two drains could each take one and wait f
 
 Daemons on PVCs can move, but may find no other node. They share the budget and count towards their pod's node.
 The chunkservers of local pools have a budget of their own; see `local_pools`.
+
+The budget is recomputed in every reconcile. For example, with one disk and one etcd member on each of three nodes:
+
+1. All is healthy, so the budget allows one eviction. A drain of node A evicts its chunkserver.
+2. A is cordoned and is the only node with unavailable replicas. Its daemons become *exempt*, which means that the
+   budget no longer selects them, so the drain can finish. The budget allows no eviction of the others.
+3. A returns. The budget allows one eviction again when its replicas have caught up.
 """
 
 from __future__ import annotations
@@ -111,11 +118,13 @@ def compute_budget(context: PlanContext) -> Budget:
     # If all that is degraded is on one node, which is cordoned or down, the other daemons there may be evicted too.
     if len(degraded_nodes) == 1 and not degraded_nodes & usable:
         for component in components:
+            # A pool that has lost nothing yet gives up its domain on that node.
             leaving_domains = component.degraded or {
                 domain for domain in component.domains.values() if domain.node in degraded_nodes
             }
             # Only one failure domain may go. Two of them could hold two replicas of the same data.
             if len(leaving_domains) == 1:
+                # While replicas elsewhere are unhealthy too, the running daemons of the domain are still needed.
                 candidates = component.domains if component.otherwise_healthy else component.down
                 exempt.update(name for name in candidates if component.domains[name] in leaving_domains)
     is_healthy = not degraded_nodes and all(component.otherwise_healthy for component in components)
@@ -164,6 +173,7 @@ def _pool(
     mds = context.observed.mds
     domains = {each.name: _Domain(each.node or _current_node(context, each.name), each.zone) for each in daemons}
     down = _down(context, domains)
+    # Without the MDS, every daemon that is down must be assumed to hold replicas.
     degraded = set() if mds.known else {domains[name] for name in down}
     # The MDS knows daemons by ID. This maps each ID to its StatefulSet, including the IDs of replaced disks.
     owners = {
@@ -175,10 +185,12 @@ def _pool(
     for view in views:
         # A daemon without copysets (Raft groups) holds no replicas, so its loss degrades nothing.
         if view.copysets:
+            # These are the daemons that may have this ID. If its owner is unknown, all in its zone and server count.
             candidates = (
                 [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
             )
             if view.is_unavailable:
+                # An ID that matches no daemon is degraded on an unknown node.
                 degraded |= {domains[name] for name in candidates} or {_Domain("", view.server)}
             else:
                 degraded |= {domains[name] for name in candidates if name in down}
@@ -195,6 +207,8 @@ def _current_node(context: PlanContext, daemon: str) -> str:
     for pod in observed.pods_of(daemon):
         if node := pod.spec.node_name:
             return node
+    # Guess the node that is being drained: a cordoned one that runs daemons of the cluster, and preferably one whose
+    # pinned daemon is already down.
     pinned = {
         item.name: place[0]
         for item in observed.objects.of_kind(StatefulSet)

@@ -2,6 +2,11 @@
 
 The module implements `base.Component`. The package `curve_operator.etcd` decides who the members are and which
 membership change comes next. This module turns that into manifests, restarts and conditions.
+
+A *voter* is a member that counts towards the quorum, and a *learner* is a new one that is still catching up. The member
+list is stored in a ConfigMap, which also tells each member whether it may start without data. With two voters the
+quorum needs both, so neither may then be restarted or evicted. *Adoption* starts the members of a recreated cluster on
+the data of its deleted predecessor, which an annotation lists.
 """
 
 from __future__ import annotations
@@ -143,10 +148,12 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         # Store the member list first. A learner must not be promoted while it is still allowed to start without data.
         change = None
     elif change is not None and change.step == "defragment":
+        # The stored time spaces out the defragmentations of the members.
         membership = replace(membership, defragmented=context.now)
     plan_objects(plan, [_config_map(settings, membership)], observed.objects)
     token = observed.etcd_token()
     trust = _trust(context)
+    # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
     placed = [each for each in membership.members if each.node or not context.etcd.uses_host_paths]
     # Count voters that respond too, because Kubernetes can leave a running pod unready after its node recovers.
     ready = sum(
@@ -172,10 +179,12 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
+    # Apply the change, unless it would result in two voters before the budget that protects them is stored.
     if change is not None and not (
         context.etcd_has_two_voters and len(membership.voters) != 2 and _budget_changes(plan)
     ):
         plan.add(change)
+    # This only reports members that share a node. `next_change` moves them, by adding one before it removes another.
     nodes = [each.node for each in membership.voters]
     if observed.etcd.known and len(set(nodes)) < len(nodes) and context.etcd.uses_host_paths:
         moving = members > settings.etcd.count or context.etcd.placement.better_node(
@@ -212,10 +221,12 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
         )
         if settings.etcd.recreate_token == confirmation:
             waiting = "etcd will be recreated when one of the cluster's nodes is ready and not cordoned"
+    # Leave out the pods of former members, whose failures are irrelevant.
     present = replace(
         context.observed, pods=[pod for name in membership.names for pod in context.observed.pods_of(name)]
     )
     report_readiness(plan, present, "EtcdReady", NAME, "etcd members", counted.ready, counted.desired, quorum, waiting)
+    # With all members ready, `report_readiness` has ignored the message. A full etcd has ready members too.
     if waiting and counted.ready == counted.desired:
         plan.wait_for(waiting)
         if any(kind == NOSPACE for _, kind in context.observed.etcd.alarms):
@@ -236,6 +247,8 @@ def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
 
     files = {member_list.KEY: membership.to_json()}
     for each in membership.members:
+        # `start` is "new" to bootstrap etcd, "existing" to join it, and empty for a member that has run before. Such a
+        # member would return without the votes and entries that it has acknowledged.
         files[f"{each.name}.state"] = each.start or "existing"
         files[f"{each.name}.peers"] = peers(membership.members if each.start else (each,))
     return manifests.config_map(settings, settings.etcd_service, NAME, files)

@@ -32,6 +32,8 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
     """
     desired = settings.metaserver
     name = names.worker_name(settings.name)
+    # The worker is created only when metaservers are both desired and deployed, and deleted only when they are neither.
+    # In between, it is left as it is.
     if desired is None and not observed.existing("metaserver"):
         for kind in (Deployment, ConfigMap):
             if observed.get(kind, name) is not None:
@@ -50,6 +52,7 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
     )
     if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
         plan.wait_for(f"the maintenance worker to be ready{why}")
+    # The ready pod may still be the old one, which a Deployment keeps until its successor is ready.
     elif live is not None and (not is_rolled_out(live) or live.status.replicas > 1):
         plan.updating = True
         plan.wait_for("the previous maintenance worker to be replaced")

@@ -2,6 +2,10 @@
 
 A local pool has one replica on one node. Its loss concerns only its own volumes, so nothing else waits for it. But each
 restart of its chunkserver pauses those volumes, so these restarts come last. `planning.scale_in` removes local disks.
+
+A slot is one disk with its chunkserver, and a copyset is a Raft group on it. An administrator can *abandon* a pool
+whose disk is lost. The MDS then *retires* the disk's ID and never accepts it again, so that chunkserver keeps failing
+until its disk is replaced or emptied.
 """
 
 from __future__ import annotations
@@ -66,6 +70,7 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
 def _plan_budget(context: PlanContext, plan: Plan) -> None:
     """Keep a drain from evicting a local chunkserver before the applications, whose unmounts would then hang."""
     observed = context.observed
+    # The budget allows no eviction. It leaves out the chunkservers that no application can be using.
     exempt = []
     for item in observed.existing(chunkserver.NAME):
         if item.is_local and observed.mds.known:
@@ -76,8 +81,11 @@ def _plan_budget(context: PlanContext, plan: Plan) -> None:
             if pool is None or not pool.volumes or (cordoned and not pool.volumes_attached):
                 exempt.append(item.name)
             else:
+                # The drain is waiting for the volumes to be detached, which causes no Kubernetes event for the
+                # operator.
                 plan.polling |= cordoned
     budget = manifests.local_disruption_budget(context.settings, exempt)
+    # Without the MDS, the attachments are unknown, so an existing budget stays as it is.
     if observed.mds.known or observed.get(PodDisruptionBudget, budget["metadata"]["name"]) is None:
         plan_objects(plan, [budget], observed.objects)
 
@@ -110,6 +118,7 @@ class _Rollout:
             return f"{self.starting[0]} must be ready first"
         failed = {self.nodes[name] for name in self.restarted} & self.usable_nodes
         working = ({self.nodes[name] for name in self.running} & self.usable_nodes) - failed
+        # One failed node is passed over, since the fault may be its own, unless the next would be the last that works.
         if len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
             return (
                 f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the "
@@ -118,7 +127,7 @@ class _Rollout:
         return ""
 
     def choose_restarts(self, *, is_blocked: bool) -> set[str]:
-        """Return the chunkservers to restart now."""
+        """Return the chunkservers to restart now, which are normally the outdated ones of a single node."""
         # A chunkserver that has not recovered gets newer settings at once, because they may be the fix.
         unrecovered = {name for name in self.outdated if name in self.restarted}
         if unrecovered or is_blocked:
@@ -183,7 +192,8 @@ def _plan_rollout(
     restarted = rollout.restarted | dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
     for name, manifest in desired.items():
         manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
-        # Only the actions are shared, so that the cluster does not wait for a chunkserver that is down.
+        # The throwaway plan shares the list of actions but not that of waits, so that the cluster does not wait for a
+        # chunkserver that is down. The choice was made above, so each one is rolled out alone, behind its own gate.
         plan_rollout(
             Plan(actions=plan.actions),
             "local chunkserver",
@@ -248,6 +258,7 @@ def _report(context: PlanContext, plan: Plan, slots: Sequence[Slot], identities:
         identity = identities.get(slot.name, DaemonIds())
         if problem := _find_problem(context, slot, identity):
             problems.setdefault(slot.disk.pool, f"{slot.disk.path} on {slot.node}: {problem}")
+            # A disk for which no ID in the MDS is known yet counts as new.
             if not identity.id and context.now - replica_server.first_started(context, [slot]) < START_TIMEOUT:
                 plan.wait_for("the chunkservers of new local disks to start")
     total = len({slot.disk.pool for slot in slots})
@@ -270,6 +281,7 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
         return f"pool {name} is being created"
     if pool.copysets_healthy == pool.copysets:
         return ""
+    # The chunkserver has registered with a new ID, so its disk was exchanged for an empty one.
     if identity.replaces:
         return (
             "the data is on the previous disk. Put that back, or give up its volumes: curve pool abandon "

@@ -66,7 +66,9 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     observed = context.observed
     known = {node.name for node in observed.nodes}
     ready = count(context).ready
-    # `origin` changes when etcd is recreated, and `told` when its old data is adopted. Both must restart the MDS.
+    # Two tokens of the etcd member list go into the pod template. `origin` changes when etcd is recreated empty, and
+    # `told` when it is started on the data of an earlier cluster. The MDS must restart after either, because it has
+    # loaded the previous contents.
     done = plan_rollout(
         plan,
         "MDS",
@@ -156,6 +158,7 @@ def etcd_configuration(settings: ClusterSettings, endpoints: list[str]) -> dict[
 
 def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     """Return the MDS's configuration file. `endpoints` are the client URLs of etcd."""
+    # All pods share this file. Each overrides `name` and `advertise` from its environment.
     config: dict[str, Any] = {
         "name": settings.mds_service,
         "listen": f"0.0.0.0:{settings.mds.port}",

@@ -37,6 +37,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
     given = spec.metaserver
     if given is None:
         return None
+    # An empty tuple stands for the storage nodes. A cluster that has none falls back on `spec.nodes`.
     nodes = tuple(dict.fromkeys(given.nodes or (() if storage.has_nodes else spec.nodes) or ()))
     claim_sets = tuple(given.volume_claim_sets or ())
     if claim_sets:
@@ -107,7 +108,11 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
 
 
 def _overlapping_disks(directory: str, disks: Iterable[str]) -> list[str]:
-    """Return the disks that contain `directory` or are inside one of its metaserver subdirectories."""
+    """Return the disks that contain `directory` or are inside one of its metaserver subdirectories.
+
+    Those are named meta0, meta1 and so on. For /data, the disks /data and /data/meta0/x overlap, but /data/disk0 does
+    not.
+    """
     return [
         path
         for path in sorted(disks)
@@ -145,6 +150,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     desired = context.settings.metaserver
     layout = context.layout
     create = pool_of(desired) if desired else None
+    # Removed metaservers are drained even if the spec has none any more. `leaving` are those that must keep running
+    # until then. `layout.crowding` are those that the operator itself replaces because they share a node.
     disks = DiskSet(
         "MetaserversRemoved",
         layout.metaservers,

@@ -2,6 +2,10 @@
 
 A slot is one disk with the daemon that should run on it. A copyset is a Raft group whose replicas are on disks in
 different failure domains, so only one domain is restarted at a time, and only while all copysets are healthy.
+
+A failure domain is the disks of one node in one zone. A daemon reports a zone and a *server* name to the MDS. The
+server is normally its node, but a cluster with too few nodes divides each node's disks among simulated zones and
+servers. A daemon on a PVC has no fixed node, and is a server of its own.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class ReplicaServers:
             # writes.
             "data": f"{DATA_PATH}/store",
             "listen": f"0.0.0.0:{self.port}",
+            # The pod overrides this with its own address, through its environment.
             "advertise": f"127.0.0.1:{self.port}",
             "http": f"0.0.0.0:{self.http_port}",
             "mds": self.settings.mds_addresses,
@@ -166,6 +171,7 @@ class ReplicaServers:
         affinity = manifests.affinity(self.settings, self.component, self.pods, slot.node)
         if not slot.disk.claim:
             return self.pods, affinity
+        # The spec has given the daemon a zone. Otherwise its zone is named after itself.
         if slot.zone != slot.name:
             return replace(self.pods, node_selector={**self.pods.node_selector, ZONE_LABEL: slot.zone}), affinity
         # The daemon is its own zone, so any other one in its pool may hold a replica of the same data.
@@ -191,8 +197,9 @@ class ReplicaServers:
         observed = context.observed
         leaving = [self.removed_workload(context, plan, item) for item in removed]
         ready = context.count_ready([slot.name for slot in slots])
-        # If only one failure domain is unready, it gets the new settings immediately, since they may be the fix. If
-        # several are, those of their daemons that still send heartbeats are restarted one domain at a time.
+        # `plan_rollout` updates an unready daemon at once, since the new settings may be the fix, unless it is in
+        # `serving`. If several failure domains are unready, that could stop two replicas which still work. Their
+        # daemons that still send heartbeats are then passed as `serving`, and restart one domain at a time.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
         several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1
@@ -228,6 +235,7 @@ class ReplicaServers:
             [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)],
             context.observed.objects,
         )
+        # If the present settings yield the live template, use them, so that the removal alone restarts nothing.
         same = self.workload(slot)
         if has_same_template(live, same):
             return same
@@ -279,6 +287,7 @@ class ReplicaServers:
             healthy = present.copysets_healthy == present.copysets
             text = f"pool {pool.name}: {present.copysets_healthy} of {present.copysets} copysets healthy"
             return condition(True, "Healthy" if healthy else "CopysetsDegraded", text)
+        # The pool does not exist yet. It is created when all its disks have registered, or enough of them in time.
         views = {slot.name: context.observed.view_of(slot.name) for slot in slots}
         online = {name: view for name, view in views.items() if view is not None and view.online}
         missing = [slot.name for slot in slots if slot.name not in online]

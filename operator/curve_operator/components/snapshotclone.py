@@ -96,6 +96,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         [workload],
         observed.objects,
         gate=gate,
+        # A pod that is down is normally updated at once. This makes it wait for the other daemons as well.
         unknown_state=lambda _: gate,
         creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",
         pods=lambda name: [pod for pod in observed.pods if component_of(pod) == NAME],
@@ -110,6 +111,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
     report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)
     live = context.workload(_name(context.settings))
+    # Some pods are ready, but they may be those with the previous settings, so the condition becomes Unknown.
     if ready and live and (not has_same_template(live, workload) or is_restarting(live)):
         # The reason and the message remain, because they tell why a pod with the new settings is not ready.
         plan.conditions[-1] = replace(plan.conditions[-1], ok=None)

@@ -81,7 +81,8 @@ async def apply_plan(
     changed = False
     undeleted_claims: set[str] = set()
     for action in plan.actions:
-        # Only the StatefulSet tells the next reconcile that its PVC must still be deleted.
+        # Keep the objects of a daemon whose PVC could not be deleted. Only its StatefulSet tells the next reconcile
+        # that the PVC must still be deleted.
         if isinstance(action, Delete) and names.data_claim(action.name) in undeleted_claims:
             continue
         log.info(
@@ -164,7 +165,8 @@ async def _apply_action(
         case StoreAuthority(authority=authority):
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
             name = action.secret or settings.ca_secret
-            # A newly generated CA still trusts its predecessors, so a replacement must begin again.
+            # An annotation records how far a replacement of the keys has come. It is dropped for a newly generated CA,
+            # which still trusts its predecessors, so that the replacement begins again.
             progress = _replacement_annotation(observed.get(Secret, name) if authority else None)
             await _write_secret(kube, settings, name, "ca", values, progress)
         case IssueCertificate():
@@ -242,7 +244,12 @@ async def _set_admin_state(
 async def _advance_replacement(
     kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster, action: AdvanceReplacement, now: datetime
 ) -> None:
-    """Change the keys in a Secret as a phase of their replacement requires, and record the phase in the same write."""
+    """Change the keys in a Secret as a phase of their replacement requires, and record the phase in the same write.
+
+    A replacement gets rid of leaked keys without an outage. DISTRIBUTING adds a new key that is trusted but does not
+    sign, SWITCHING lets it sign, and REVOKING drops all others. The remaining phases change no key. The Secret is that
+    of the token keyring or of a certificate authority (CA).
+    """
     secret = observed.get(Secret, action.secret)
     phase = action.state.phase
     progress = {names.ANNOTATION_REPLACEMENT: action.state.to_annotation()}

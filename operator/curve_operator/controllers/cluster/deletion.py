@@ -1,4 +1,10 @@
-"""Plan the deletion of a cluster: the order of the teardown, and wiping the nodes if `cleanupConfirm` is set."""
+"""Plan the deletion of a cluster: the order of the teardown, and wiping the nodes if `cleanupConfirm` is set.
+
+These functions are called in turn, over several reconciles, while a finalizer keeps the resource. `plan_blocked`
+applies as long as volumes or file systems hold data. `plan_filesystems` then deletes the empty file systems, and
+`plan_teardown` everything else. A deletion is *confirmed* by an annotation or by `cleanupConfirm`, and nothing blocks
+it after that.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +82,8 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
     """
     if names.FINALIZER not in observed.finalizers:
         return
+    # Nothing blocks the deletion now. Record that first, because the teardown stops the MDS, and an unreachable MDS
+    # would block it again.
     if not settings.confirm_deletion:
         plan.add(ConfirmDeletion("nothing depends on the cluster any more"))
         return

@@ -21,6 +21,7 @@ def _volumes(observed: ObservedCluster) -> list[str]:
     """
     mds = observed.mds
     if not mds.known:
+        # A cluster that never had a pool cannot have volumes.
         if observed.status.pool_created:
             return [f"cannot check for remaining volumes because the MDS is unreachable ({mds.error})"]
         return []
@@ -35,6 +36,7 @@ def _filesystems(observed: ObservedCluster) -> list[str]:
     """Report the file systems that are in use. An empty CurveFilesystem is deleted with its cluster."""
     mds = observed.mds
     found = [f"file system {item.name} is in use: {item.in_use}" for item in observed.filesystems if item.in_use]
+    # With `pool_created`, `_volumes` has already reported the unreachable MDS.
     if not mds.known and observed.status.meta_pool_created and not observed.status.pool_created:
         found.append(f"cannot check for remaining file systems because the MDS is unreachable ({mds.error})")
     others = sorted(set(mds.filesystems) - {item.name for item in observed.filesystems})

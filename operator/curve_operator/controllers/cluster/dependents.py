@@ -30,6 +30,9 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
     """Return `observed` with the CurveFilesystems and PersistentVolumes that depend on the cluster.
 
     Listing all PersistentVolumes is expensive, so it is done only during a deletion.
+
+    Otherwise only the volumes of the cluster's own PVCs are read. That finds the *self-hosted* PVCs, whose volumes are
+    stored in this same cluster, and which therefore must not hold the data of its daemons.
     """
     filesystems: list[FilesystemView] = []
     claims: list[PersistentVolumeClaim] = []
@@ -38,6 +41,7 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
         filesystems = [
             FilesystemView(item.name, read_status(FilesystemStatus, item.status).in_use, item.is_deleting)
             async for item in kube.list(CurveFilesystem, settings.namespace, strict=True, missing_ok=True)
+            # A file system gets its finalizer before anything is created for it, so one without it has nothing here.
             if item.cluster_name == settings.name and names.FILESYSTEM_FINALIZER in item.metadata.finalizers
         ]
     if settings.metaserver is not None or settings.storage.claim_sets:

@@ -1,4 +1,10 @@
-"""Plan etcd's dedicated certificate authority (CA), which signs only for etcd, the MDS and the operator."""
+"""Plan etcd's dedicated certificate authority (CA), which signs only for etcd, the MDS and the operator.
+
+The *trust bundle* consists of the current CA, an `upcoming` one that does not sign yet, and `retired` ones that no
+longer do. etcd reads the bundle only at startup. A new CA therefore goes into the bundle first, which restarts the
+members one at a time, and signs certificates only when all of them have restarted. If only the CA's Secret is lost, the
+CAs that the other Secrets still list become the retired ones of a new CA, and the same procedure follows.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +48,17 @@ def plan_etcd_ca(
         trusted = dict.fromkeys(pem for item in existing.values() for pem in split_pem(data(item, "ca.crt")))
         plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.is_parsable, trusted)), name))
         return
+    # The members' certificate is from a CA without a predecessor, and etcd does not answer. The members may then be
+    # running with a CA of which no trace is left, and a rolling restart cannot help.
     trusts_one_ca = tls.is_signed_by(data(existing[etcd.NAME], "tls.crt"), etcd_ca) and not etcd_ca.retired
     if trusts_one_ca and not observed.etcd.known:
         _plan_restart(observed, name, plan)
     # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
     expired = etcd_ca.current.certificate.not_valid_after_utc <= now
     awaits_restarts = etcd_ca.upcoming is not None and not expired and not members_trust(observed, etcd_ca)
+    # A replacement after a leak, which `spec.credentials` requests, takes its own steps, so the rotation pauses.
     is_being_replaced = settings.credentials.is_pending_for(observed.get(Secret, name))
+    # `step` is the CA as it will be after this reconcile. The certificates are planned against that.
     step, reason = tls.rotate(etcd_ca, name, now, hold=awaits_restarts or is_being_replaced)
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
@@ -62,6 +72,7 @@ def plan_etcd_ca(
             tls.renewal_reason(cert, step, sans, now, known=known) if cert and key else "the certificate does not exist"
         )
         if cause or sorted(split_pem(data(existing[component], "ca.crt"))) != sorted(split_pem(step.bundle())):
+            # If only the bundle has changed, the certificate and its key stay.
             keep = None if cause else (cert, key)
             plan.add(issue_certificate(settings, step, component, sans, cause or "the CAs changed", keep))
 
@@ -77,6 +88,7 @@ def plan_renewal(
         existing = observed.get(Secret, settings.tls_secret(component))
         cert = data(existing, "tls.crt")
         if tls.is_signed_by(cert, etcd_ca) and (cause := tls.date_problem(cert, now)):
+            # Reproduce the Secret's own bundle, because a changed one would require a restart of the members.
             others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != etcd_ca.current.cert)
             signer = tls.Authority(etcd_ca.current, None, others)
             plan.add(issue_certificate(settings, signer, component, sans, cause))

@@ -29,6 +29,7 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
     complete = len(membership.voters) >= settings.etcd.count and all(
         one.name in observed.etcd.statuses for one in membership.voters
     )
+    # An MDS that reports pools shows that etcd has the cluster's metadata, and has not started empty.
     may_delete_data = complete and bool(observed.mds.pools)
     for each in membership.former:
         if each.name not in stored_former:
@@ -43,8 +44,10 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
             continue
         elif workload is not None:
             plan.add(Delete(StatefulSet, each.name, reason))
+        # `kept` marks data that may be the last copy of another etcd's. It stays until the cluster is wiped.
         elif each.kept or not may_delete_data:
             continue
+        # A member without a node has its data on a PVC.
         elif not each.node:
             plan.add(Delete(PersistentVolumeClaim, names.data_claim(each.name), reason))
         elif each.node in ready and observed.get(Job, job) is None:

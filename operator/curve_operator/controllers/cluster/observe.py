@@ -64,6 +64,7 @@ async def observe(
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
         readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port),
     )
+    # PVCs are listed only if the spec asks for some, or if a StatefulSet from an earlier spec still has one.
     claims: tuple[str, ...] = ()
     claim_sets = settings.storage.claim_sets or (settings.metaserver and settings.metaserver.claim_sets)
     has_claims = any(item.spec.volume_claim_templates for item in objects.of_kind(StatefulSet))
@@ -85,6 +86,8 @@ async def observe(
     if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
         cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
         observed = replace(observed, backups=await fetch_backup_view(cluster))
+    # A stranded pod cannot terminate because its node has failed. It may be removed by force only when it has left the
+    # service's election, so find out who is still in that.
     if view is not NO_MDS and observed.stranded_pods("snapshotclone"):
         with suppress(CurveError):
             cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
@@ -97,6 +100,8 @@ async def _observe_credentials(
     kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster
 ) -> CredentialsView:
     """Find the pods that matter for a replacement of the credentials. They include the drivers and object servers."""
+    # A replacement of the keys advances only when the pods report that they have loaded the new ones. At other times,
+    # only the pods on compromised nodes matter.
     if replacement.is_pending(settings, observed):
         pods = await kube.list_all(Pod, settings.namespace, strict=True)
         asked = [pod for pod in pods if replacement.must_confirm(settings, observed, pod)]

@@ -51,6 +51,7 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
     if settings is not None:
         layout = place_daemons(settings, observed)
         requested = [each for component in reversed(COMPONENTS) for each in component.host_paths(settings, layout)]
+        # The directories of the initial etcd members count as held too, even if their StatefulSets are gone.
         if observed.ever_ran:
             held.update(etcd.host_paths(settings, layout))
     return [PathClaim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *requested))]
@@ -76,6 +77,7 @@ def find_conflicts(
     """
     # The nodes of each conflict, by the requested path, the other cluster's path and that cluster's name.
     found: dict[tuple[str, str, str], list[str]] = {}
+    # Only the paths that this cluster does not hold yet can be refused. They are grouped by node.
     new: dict[str, list[PathClaim]] = {}
     for claim in desired:
         if not claim.held:

@@ -1,4 +1,9 @@
-"""Compute a cluster's plan from its settings and its observed state, without I/O."""
+"""Compute a cluster's plan from its settings and its observed state, without I/O.
+
+A plan is the list of actions for one reconcile, with the conditions to report and the things to wait for. The actions
+are applied in order, so Secrets and ConfigMaps are planned before the pods that mount them. A cluster whose spec is
+invalid, or that is paused, only has its certificates renewed.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,8 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         # objects created for it.
         finalizers = (*observed.finalizers, names.FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must first check for remaining volumes"))
+    # While the deletion is blocked or waits for empty file systems, the cluster must keep working, so planning
+    # continues below. Only a confirmed deletion ends it here.
     if observed.deleting:
         found = find_deletion_blockers(settings, observed)
         if found:
@@ -89,6 +96,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         observed.objects,
     )
     plan_budget(context, plan)
+    # The components are in the order of an upgrade. Each sees the progress of those before it, and waits for them.
     progress: dict[str, Progress] = {}
     for component in COMPONENTS:
         progress[component.NAME] = component.advance(context, plan, progress)

@@ -89,6 +89,7 @@ class ClusterReconciler:
             settings = replace(settings, problems=(*settings.problems, *dict.fromkeys(taken.values())))
         # Plan in a thread. With many nodes and a busy CPU it takes seconds, and the Lease must be renewed meanwhile.
         plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
+        # The Lease may have been lost while observing and planning, and another operator process may be acting now.
         if not self.is_leader():
             return REQUEUE_WAITING
         errors, changed = await apply_plan(self.kube, mds, settings, observed, plan, now)

@@ -1,4 +1,10 @@
-"""Plan a cluster's Secrets: the certificate authority (CA), the components' certificates and the token keyring."""
+"""Plan a cluster's Secrets: the certificate authority (CA), the components' certificates and the token keyring.
+
+The token keyring holds the keys that sign access tokens. The *trust bundle*, `ca.crt` in each TLS Secret, has the
+current CA and, during a rotation, its successor or predecessors. A *rotation* exchanges keys on a schedule. A
+*replacement* does so on request after a leak, and is planned by the module `replacement`. While one is pending for a
+Secret (`is_pending_for`), the rotation of that Secret pauses.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     secret = observed.get(Secret, settings.ca_secret)
     authority = parse_authority(secret)
     if authority is None:
+        # If the CA was lost, the new one keeps trusting it, so that the daemons' certificates stay valid for now.
         what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
         plan.add(
             StoreAuthority(
@@ -34,6 +41,7 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
             )
         )
         return
+    # `step` is the CA as it will be after this reconcile. The certificates are planned against that.
     step, reason = tls.rotate(authority, settings.name, now, hold=settings.credentials.is_pending_for(secret))
     if reason:
         plan.add(StoreAuthority(step, reason))
@@ -118,6 +126,7 @@ def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: dat
         return
     if settings.credentials.is_pending_for(secret):
         return
+    # Keys of unknown age count as created now. Unless that is stored, they would never become due for rotation.
     if not history:
         plan.add(StoreKeyring("recording the age of the token signing keys", ring.document(), ring.history()))
         return

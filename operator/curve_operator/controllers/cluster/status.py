@@ -1,4 +1,10 @@
-"""Compute a cluster's `status` from its observed state and its plan."""
+"""Compute a cluster's `status` from its observed state and its plan.
+
+`phase` says where the cluster is in its life cycle, and `health` whether its data is safe and available.
+
+The status is also the operator's memory. Later reconciles read from it the cluster's ID, its disks, and whether its
+pools have ever been created. Such fields keep their previous values while the MDS is unreachable.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +63,7 @@ def build_status(
     running = sum(count.ready for count in counts.values())
     meta_pool_created = bool(before.meta_pool_created or mds.pool(META_POOL))
     pool_created = bool(before.pool_created or mds.pool(DEFAULT_POOL))
+    # Without block storage, the metaservers' pool is the one that marks the end of the cluster's creation.
     if not settings.storage.enabled:
         pool_created = meta_pool_created
     waiting = [*plan.waiting]
@@ -160,6 +167,8 @@ def _phase(
 def _health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) -> tuple[Health, list[str]]:
     """Return the cluster's health, and the reasons why it is not Healthy."""
     mds = observed.mds
+    # A condition degrades the health if it is False or reports missing daemons. Exempt are a missing backup target, the
+    # conditions for which False is the good value, and those on spreading replicas and replacing credentials.
     problems = [
         update.message
         for update in plan.conditions

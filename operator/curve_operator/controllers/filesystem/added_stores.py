@@ -6,6 +6,10 @@ Each further volume has a number that is never used again, and is planned like t
 
 A store has two numbers. Its ID is its position in the file system's store table, which also lists buckets. Its number
 appears in the names of its volume and Kubernetes objects, and is 0 for the first store.
+
+A store goes through the phases `open`, `draining` while its objects are copied to another store, `moved` until every
+mount knows of that, and `removed`. A *guest* is another file system to which an administrator has given the store. A
+*restore* is that of a metadata backup, after which the MDS may find file systems whose stores it does not know.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ def plan_stores(
         pending.insert(0, f"the files in the cold store cannot be read: {outage}")
     for text in pending:
         plan.wait_for(text)
+    # A file system whose store table has never changed does not get the condition.
     if pending or record.stores.version:
         if outage:
             reason = "ColdStoreUnreachable"
@@ -110,6 +115,7 @@ def _plan_volumes(
     numbers = [desired.store_number(location) for location in table.locations(record.store)]
     phases = {number: entry.phase for number, entry in zip(numbers, table.entries, strict=True) if number is not None}
     pending = []
+    # Keep the object servers of every added store that may hold data, and remove the others.
     for number in sorted(phases.keys() - {0}):
         # A file system that a restore has found may use the store too.
         is_shared = number in reported.guests or (reported.found_filesystems and number in reported.added_volumes)
@@ -119,15 +125,18 @@ def _plan_volumes(
             pending.append(f"the volume of the drained store {numbers.index(number)} is being deleted")
     open_numbers = [number for number, phase in phases.items() if phase is StorePhase.OPEN]
     wanted = desired.spec.object_server.stores
+    # The table keeps removed stores, so this number has never been in it.
     next_number = max(phases) + 1
     reason = f"objectServer.stores is {wanted}"
     if len(open_numbers) < wanted:
         location = desired.for_added_store(next_number).store
+        # The store enters the table only when its object servers are ready, because mounts then write to it.
         if not (problems := _plan_servers(desired, observed, next_number, now, plan, has_data=False)):
             plan.calls.append(AddStore(record.name, location, {}, 0, reason))
         return pending + (problems or [f"the store {location} is being added"])
     if next_number in reported.added_volumes and next_number not in reported.guests:
-        # The MDS may not have learned yet that this store was added, so its volume stays.
+        # A store was being prepared, but is no longer wanted. Its pods go, but its volume stays: the table that was
+        # read from the MDS may be outdated, and the store may in fact have been added.
         plan_removal(observed, next_number, now, plan, keep_volume=True)
         plan.notes.append(f"volume {reported.added_volumes[next_number].path} is kept for the next store that is added")
     if len(open_numbers) > wanted and not table.in_phase(StorePhase.DRAINING):
@@ -145,7 +154,10 @@ def _plan_servers(
     *,
     has_data: bool,
 ) -> list[str]:
-    """Plan the volume and the object servers of one store, and return why they are not ready."""
+    """Plan the volume and the object servers of one store, and return why they are not ready.
+
+    `has_data` means that the store is in the table, so that a missing volume must not be replaced by an empty one.
+    """
     assert observed.cluster is not None
     settings = desired.for_added_store(number)
     volume = observed.reported.added_volumes.get(number)
@@ -156,7 +168,8 @@ def _plan_servers(
             f"{shell_word(path)}; if a restore has found it (curve metadata status): curve metadata adopt ID "
             f"{shell_word(path)}"
         ]
-    # A restore can lose the labels of a volume.
+    # `store_of` is the label that names the volume's owner. A restore can lose it, so an unlabelled volume is accepted,
+    # but only for a store that is already in the table.
     if volume is not None and volume.store_of != settings.name and (volume.store_of or not has_data):
         return [f"volume {path} does not belong to this file system: rename it"]
     view = view_of(observed, number, volume.id if volume else 0)

@@ -117,6 +117,8 @@ async def apply_plan(
                 else ""
             )
             errors.append(f"{title}: {error}{hint}")
+            # No later call depends on these. After any other failure the rest is skipped, because it may rely on this
+            # call: a file system must not be deleted, for example, before its volume is labelled accordingly.
             if isinstance(call, (ExtendVolume, AddStore, DrainStore)):
                 continue
             return errors, changed

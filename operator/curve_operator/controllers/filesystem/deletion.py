@@ -1,4 +1,11 @@
-"""Plan the deletion of a file system: what blocks it, and the order of the teardown."""
+"""Plan the deletion of a file system: what blocks it, and the order of the teardown.
+
+A finalizer keeps the resource until `plan_teardown` has finished. The deletion is *confirmed* if an administrator has
+accepted the loss of data with an annotation. Unless the file system uses S3, its objects are on block volumes, one for
+each of its stores. Other file systems may depend on those: the ones in `sharing` were created in them, and `guests`
+were given one as a further store. A *restore* is that of a metadata backup, after which the volumes may hold file
+systems that the MDS does not know.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +85,11 @@ def plan_blocked(desired: FilesystemSettings, found: list[str], plan: Filesystem
 def plan_teardown(
     desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
 ) -> None:
-    """Delete the file system, then its pods, then its volume, and finally remove the finalizer."""
+    """Delete the file system, then its pods, then its volume, and finally remove the finalizer.
+
+    Each call plans the first of these steps that is unfinished. If the cluster cannot be reached, only the Kubernetes
+    objects are deleted, and the condition DataRemoved says what remains.
+    """
     reported = observed.reported
     own_store = desired.spec.s3 is None
     is_cluster_reached = (
@@ -88,13 +99,16 @@ def plan_teardown(
         record = observed.own_record(desired.store)
         # File systems that share its store would lose their data, so they are deleted too.
         to_delete = [*reported.sharing, *([record] if record else [])]
+        # Label the volume first. Without the label, the next reconcile would take a volume whose file system is gone
+        # for lost data, and block the deletion.
         if record and observed.volume and observed.volume.data != DELETED:
             plan.calls.append(
                 LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
             )
         for each in to_delete:
-            # There is no need to delete objects from a volume that is deleted as a whole, and no object server
-            # may be running. An unfinished creation may never have reached its store.
+            # Objects are deleted one by one only from stores other than this resource's volumes. Those are deleted as a
+            # whole, and their object servers may not be running. An unfinished creation may never have reached its
+            # store, so its objects are left too.
             stores_on_volumes = tuple(
                 key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None
             )
@@ -131,6 +145,7 @@ def plan_teardown(
             )
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
     # This resource's file system has been deleted by now, so one that the MDS still lists under this name is another.
+    # Its data may be on the volumes, which are therefore kept unless the deletion is confirmed.
     name_conflict = reported.record is not None and not desired.confirmed
     for item in reversed(list(observed.objects)):
         plan.add(Delete(type(item), item.name, "the file system is being deleted"))
