@@ -45,7 +45,7 @@ def replace_credentials(site: LifecycleInstallation) -> None:
 
 def _run_section(site: LifecycleInstallation, heading: str, node: str) -> None:
     box = site.kube_cluster
-    environment = {**box.environment(), "PATH": f"{box.paths.bin}:{os.environ['PATH']}"}
+    environment = {**os.environ, **box.environment(), "PATH": f"{box.paths.bin}:{os.environ['PATH']}"}
     for block in section_blocks(_GUIDE, heading):
         script = block.text.replace(_EXAMPLE_NODE, node)
         with site.progress.step(script.strip()):
@@ -83,7 +83,7 @@ def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[
     program = ("python3", "-c", Path(intruder.__file__).read_text())
     host = survivor("mds")["metadata"]["name"]
     command = site.kube_cluster.command("kubectl", "-n", NAMESPACE, "exec", "-i", host, "--", *program)
-    environment = site.kube_cluster.environment()
+    environment = {**os.environ, **site.kube_cluster.environment()}
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
