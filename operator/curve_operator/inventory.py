@@ -1,6 +1,9 @@
 """Convert Kubernetes objects to the records of a diagnosis, for `kubectl curve` and the dashboard.
 
 Throughout this module, `namespace` is that of the Curve cluster and its CSI drivers.
+
+A diagnosis is what `curve doctor` and the dashboard derive their findings from. A *claim* is a PVC. The objects come
+from all namespaces, so tenants control many of them, and their values are checked or limited before use.
 """
 
 from __future__ import annotations
@@ -185,6 +188,7 @@ def _select_claims(
 ) -> list[kube.Claim]:
     """Return the claims of this cluster's drivers, and the unbound ones whose class or Curve driver is missing."""
     pods = _of_kind(objects, Pod)
+    # `own` are the CSI drivers that this installation serves, and `served` those that any installation of Curve does.
     own = {name for pod in pods if component_of(pod, namespace) for name in _drivers_of(pod)}
     # Only administrators can create a CurveCluster, so its namespace is not a tenant's.
     homes = {namespace, *(each.namespace for each in _of_kind(objects, CurveCluster))}
@@ -198,7 +202,9 @@ def _select_claims(
         reference = named.spec.claim_ref if named else None
         volume = named if reference is not None and reference.uid == item.uid else None
         claim = _claim(item, volume)
+        # A migration takes the volume away from its claim on purpose, which must not be reported as a loss.
         claim.migrating = claim.phase != "Pending" and not volume and _is_migrating(item, named, namespace)
+        # None means that the claim is unbound and its StorageClass does not exist.
         driver = claim.driver if volume else provisioners.get(claim.storage_class)
         # A Curve driver that no pod serves is included, because its absence is what a diagnosis must report.
         if driver is None or driver in own or ("curve" in driver and driver not in served):
@@ -375,6 +381,7 @@ def _schedule(item: CurveSnapshotSchedule, classes: Mapping[str, kube.SnapshotCl
         next_run=_seconds(status.next_schedule_time),
         error=status.message[:_MAX_EVENT_LENGTH] if status.phase == "Failing" else "",
     )
+    # A schedule covers the driver of its class, and that of the companion class which this one may name.
     drivers = [own.driver, classes.get(own.companion, own).driver] if own else None
     return Candidate(schedule, spec.selector or LabelSelector(), drivers)
 

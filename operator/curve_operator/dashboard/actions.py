@@ -1,4 +1,8 @@
-"""Carry out the dashboard's actions for users whom Kubernetes authorizes, and record them as events."""
+"""Carry out the dashboard's actions for users whom Kubernetes authorizes, and record them as events.
+
+A *claim* is a PVC, represented by the `Volume` record of the cluster's state. The dashboard makes each change with its
+own credentials, so it first asks Kubernetes whether the user would be allowed to make it.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,8 @@ class KubernetesActions:
             return self._plan_snapshot(claim, action.name, {"volumeSnapshotClassName": backup_class})
         if claim is not None and action.kind == ActionKind.RESTORE:
             return self._plan_restore(claim, action, state.kubernetes or Kubernetes())
-        # This also covers I/O limits, which would be useless if the owner of a claim could lift them.
+        # All other actions are for administrators, who are recognized by their right to patch the CurveCluster. That
+        # includes a claim's I/O limits, which would be useless if its owner could lift them.
         permission = cluster.permission("patch")
         command = f"kubectl {self._commands.format_command(action, state)}"
         return _Change((permission,), command, lambda user: self._commands.run(user, action, state))

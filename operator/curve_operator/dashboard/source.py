@@ -53,11 +53,14 @@ class StateSource:
         await self._mds.close()
 
     async def collect(self) -> ClusterState:
+        # Refresh the Kubernetes objects in the background when that is due, and go on with the previous ones.
         if self._records is not None and not self._tasks and time.monotonic() >= self._next_listing:
             listing = self._tasks.spawn(self._read_kubernetes())
-            # After a pause of the collections, the objects and the daemons' addresses are too old to be shown.
+            # The listing is overdue, so nobody has collected for a while. The objects and the daemons' addresses may
+            # then be too old to show, which justifies a short wait for the new ones.
             if time.monotonic() >= self._next_listing + MIN_PAUSE_SECONDS:
                 await asyncio.wait([listing], timeout=_LISTING_WAIT_SECONDS)
+        # There are no objects to go on with: this is the first collection, or the last listing has failed.
         if self._records is None:
             await self._read_kubernetes()
         self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)

@@ -26,6 +26,12 @@ from curve_operator.disk_setup import store_owner
 from curve_operator.disk_setup.device_lock import try_lock
 from curve_storage.system.atomic_file import fsync_directory
 
+# Two records say whose a disk is. The marker file names the CurveCluster resource, by UID and name, and is written by
+# this program. The daemon's data, in the subdirectory `store_owner.STORE`, contains the ID of the cluster in whose MDS
+# it has registered. A disk is used only if it is empty or one of the two matches. It is never wiped if its data is
+# registered with another cluster, whatever the marker says.
+#
+# `prepare` runs in the init container, `serve` starts the daemon of a device, and `wipe` runs in a Job.
 MARKER = ".curve-cluster"
 """The name of the marker file, which records which CurveCluster owns a disk or directory."""
 MARKER_COPY = MARKER + ".copy"
@@ -136,7 +142,8 @@ def _parser() -> argparse.ArgumentParser:
 def prepare(options: argparse.Namespace) -> None:
     """Check that a directory or device is free or already this cluster's, and write the ownership marker file to it.
 
-    A blank device is formatted first.
+    A blank device is formatted first. With `--wipe`, so is one that holds foreign data, unless a disk at this path has
+    been in service. The foreign data is then not what the administrator agreed to lose.
     """
     if options.device is None:
         mark(options.mount, load_owner(options.cluster), "the directory")
@@ -260,6 +267,7 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     if owner.uid not in read_owners(directory) and not _is_unmarked_replacement(directory, owner):
         return f"wipe refused: {what} on {node_name()} does not carry this cluster's marker and was not modified"
     registered = store_owner.cluster_of(directory / store_owner.STORE)
+    # `registered` is the cluster ID in the data. It is "" if the daemon has never registered, and None if unreadable.
     if registered is None:
         raise DiskSetupError(
             f"{what} on {node_name()} has a damaged identity file, so its data may belong to another cluster: check "
@@ -503,6 +511,7 @@ def _signatures(device: Path) -> dict[str, str]:
     """Run blkid and return its fields, without the partition table entry, which says nothing about the content."""
     command = ["blkid", "-p", "-o", "export", str(device)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT_SECONDS, check=False)
+    # blkid exits with 2 and prints nothing if it has found no signature.
     if done.returncode != 0 and (done.returncode != 2 or done.stdout.strip()):
         raise DiskSetupError(
             f"{device} on {node_name()} cannot be examined: {done.stderr.strip() or done.stdout.strip()}"

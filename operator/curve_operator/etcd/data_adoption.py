@@ -17,6 +17,7 @@ from curve_storage.untrusted import shell_word
 
 
 def _has_pool(observed: ObservedCluster) -> bool:
+    """Return whether the cluster has a pool. Its etcd then holds real metadata, and must not be exchanged."""
     return bool(observed.status.pool_created or observed.mds.pools)
 
 
@@ -27,6 +28,7 @@ def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster,
     follows any member that still responds.
     """
     membership = member_list.load_stored(settings, observed)
+    # `told` is the hash of the annotation that the present members came from, so a match means that it is applied.
     if membership is None or _has_pool(observed) or member_list.annotation_hash(settings) in ("", membership.told):
         return False
     workloads = [item.name for item in observed.workloads("etcd")]
@@ -37,6 +39,8 @@ def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster,
 
 def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, majority_lost: bool) -> str:
     """Return instructions for the administrator if a recreated cluster's etcd has not found its old data, or ""."""
+    # The data has not been found if disks with data try to register in an empty etcd (`lost`), or if the members that
+    # the annotation lists do not form a quorum.
     if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.adopted_members)):
         return ""
     if settings.etcd.claim is None:

@@ -104,7 +104,10 @@ def load_stored(settings: ClusterSettings, observed: ObservedCluster) -> MemberL
 
 
 def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> MemberList:
-    """Return the stored member list, or rebuild it from the status and the StatefulSets if it is lost."""
+    """Return the stored member list, or rebuild it from the status and the StatefulSets if it is lost.
+
+    A rebuilt member may not start without data, because it is unknown whether it has run before.
+    """
     if found := load_stored(settings, observed):
         return found
     status = observed.status

@@ -1,6 +1,12 @@
 """Bring the stored list of etcd members up to date with etcd's replies and the state of the pods.
 
-`member_list.Member` explains the fields that are updated here. This module performs no I/O.
+etcd decides who is a member. The list adds where each member's data is, since when it has been down, and whether it may
+start without data. That last field, `start`, is "new" to bootstrap etcd, "existing" to join it, and empty once the
+member has run: it would otherwise return without the votes and entries that it has acknowledged.
+
+A *learner* is a new member that does not vote yet. A *former* member has been removed, but its data still exists. If it
+is `kept`, that data is not cleaned up. A *shunned* node is avoided because a member has failed to join on it.
+`member_list` explains all fields. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -77,11 +83,15 @@ def sync_members(context: EtcdContext) -> MemberList:
     if settings.etcd.external:
         return MemberList()
     membership = member_list.load_or_rebuild(settings, observed)
-    # A resource restored from a backup has no status, and may be created before its StatefulSets.
+    # Start from the initial members unless something shows that etcd has been deployed. A resource restored from a
+    # backup has no status, and may be created before its StatefulSets, so a member that was seen running counts too. It
+    # does not if a new `etcd-members` annotation asks for other members (see `data_adoption`).
     is_annotation_applied = member_list.annotation_hash(settings) in ("", membership.told)
     has_run = any(each.seen for each in membership.members) and is_annotation_applied
     if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
         return _initial_members(context, membership)
+    # The list was rebuilt from the StatefulSets of a cluster that has never served. It may be incomplete, and allows no
+    # member to start without data, so etcd could never bootstrap.
     if not (observed.status.pool_created or observed.cluster_id or member_list.load_stored(settings, observed)):
         membership = _resume_bootstrap(context, membership)
     if observed.etcd.known:
@@ -95,6 +105,7 @@ def sync_members(context: EtcdContext) -> MemberList:
     membership = replace(
         membership, lost_since=(membership.lost_since or context.now) if _has_lost_quorum(context, membership) else None
     )
+    # An administrator can have etcd recreated empty, with a token that is valid only for this loss of quorum.
     confirmed = membership.lost_since and settings.etcd.recreate_token == member_list.confirmation_token(
         settings, membership
     )
@@ -114,6 +125,7 @@ def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
         members = [Member(settings.etcd_member(index), node, "new") for index, node in enumerate(nodes)]
     annotation_digest = member_list.annotation_hash(settings)
     old = list(before.former)
+    # A new annotation displaces the present members. Their data is kept, in case the annotation is wrong.
     if annotation_digest and annotation_digest != before.told:
         old += [FormerMember(each.name, each.node, context.now, kept=True) for each in before.members]
     former = tuple(one for one in old if all(one.name != each.name for each in members))
@@ -139,6 +151,8 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
         member = replace(
             member, votes=not reported.learner, start="" if reported.started else "existing", seen=reported.started
         )
+        # A member without a recorded node stays where its StatefulSet is. If it has none, it gets the best node, unless
+        # it has run before and so has data in an unknown place.
         if context.uses_host_paths and not member.node:
             node = data_node(context.observed.get(StatefulSet, member.name))
             others = [each.node for each in members if each.name != member.name]
@@ -164,13 +178,16 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     view = context.observed.etcd
     node = context.node_of(member)
     ready = context.is_ready(member)
-    # A member that has become ready has data, so it must never again start without it.
+    # A member that has become ready has data, so it must never again start without it. If etcd answers,
+    # `_merge_reported_members` has already seen to that.
     if ready and not view.known:
         member = replace(member, start="")
     are_others_alive = all(context.is_alive(each) for each in membership.members if each is not member)
     needed = not are_others_alive or len(membership.voters) < context.settings.etcd.count
-    # A member keeps serving when only its kubelet has failed.
+    # A member keeps serving when only its kubelet has failed. It is then replaced like one that is down, but only if
+    # etcd can spare it.
     alive = context.is_alive(member) or (needed and member.name in view.statuses)
+    # For a learner, the timeout runs until its promotion, even if it is alive.
     if (alive and member.votes) or not view.known:
         return replace(member, down_since=None, cordoned=False)
     cordoned = node is not None and node.unschedulable
@@ -229,6 +246,7 @@ def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     """Return whether etcd has run before and now has no working quorum."""
     view = context.observed.etcd
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
+    # An unfinished first bootstrap is not a loss. That of a recreated etcd is, so the administrator can try again.
     begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
     return begun and not serves and 2 * sum(map(context.is_ready, membership.voters)) <= len(membership.voters)
 

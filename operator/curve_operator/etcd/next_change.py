@@ -4,6 +4,9 @@ The choice is derived from the current state every time, so the operator can be 
 removed before its replacement is added, because etcd adds no member while one is missing. A healthy member is removed
 only after its replacement votes. New members join as learners, which do not count towards the quorum until they have
 caught up.
+
+A member *responds* if it is in `observed.etcd.statuses`. etcd raises the alarm CORRUPT for a member with a damaged
+database, and NOSPACE when a database has reached its quota. It rejects writes until the alarm is *disarmed*.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             waiting = "; ".join(
                 [*waits, f"{member.name} to join etcd, until {_format_time(_deadline(context, member))}"]
             )
+            # Promote a learner only when it responds and has lost its permission to start without data.
             if member.start or member.name not in view.statuses:
                 return NextChange(waiting=waiting)
             address = _request_address(context, membership)
@@ -80,6 +84,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             return NextChange(ChangeEtcd("promote", address, member.name, _id(context, member), reason), waiting)
     if waits:
         return NextChange(waiting="; ".join(waits))
+    # Scaling, moving and defragmenting are optional, so they wait until every member runs and none is restarting.
     workloads = [context.observed.get(StatefulSet, each.name) for each in voters]
     if len(_responding_voters(context, membership)) < len(voters) or not all(
         item and not is_restarting(item) for item in workloads
@@ -121,11 +126,13 @@ def _removal_blocker(context: EtcdContext, membership: MemberList, member: Membe
     """Return what must be true before an etcd member can be removed safely, or "" if it can be removed now."""
     if not member.votes:
         return ""
+    # A majority of the voters that remain must respond. For example, removing one of three needs both others.
     if (
         2 * len(_responding_voters(context, membership, excluding=member)) <= len(membership.voters) - 1
         or len(membership.voters) == 1
     ):
         return "the other members have a quorum without it"
+    # No node could take a replacement, so the removal would gain nothing, and the member may still return.
     if (
         context.uses_host_paths
         and not context.placement.usable
@@ -154,6 +161,8 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
             return rest if context.uses_host_paths else (), -voters.index(member)
 
         surplus = min(voters, key=rank)
+        # Every MDS must know at least one of the remaining members, so wait until the oldest of them has been in its
+        # configuration for long enough. An initial member has always been there.
         removal_time = min(
             each.voting_since + CONFIG_PROPAGATION_DELAY if each.voting_since else context.now
             for each in voters
@@ -168,6 +177,7 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
     # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
     # the empty members onto the nodes that hold that data.
     moves = context.uses_host_paths and observed.status.pool_created and not observed.cluster_id_mismatch
+    # A move only adds a member. The branch above then removes the one that is placed worst.
     if moves and (node := context.placement.better_node(nodes, membership.shunned, context.now)):
         return _add(context, membership, f"moving an etcd member to {node}")
     return None
@@ -208,6 +218,7 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
         return NextChange()
     size = max(status.size for status in view.statuses.values())
     quota = context.settings.etcd.quota
+    # Without some margin, the next writes would raise the alarm again.
     if size < 0.95 * quota:
         return _disarm(context, membership, full[0], NOSPACE, "etcd has free space again")
     used = f"{format_size(size)} of {format_size(quota)}"

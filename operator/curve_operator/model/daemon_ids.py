@@ -2,6 +2,9 @@
 
 The MDS identifies a daemon by the ID stored on its disk, and Kubernetes by its StatefulSet. Only the IP address of a
 running pod links the two, so the status records the ID for times when the daemon is down.
+
+A disk that is exchanged for an empty one registers under a new ID. Its daemon then *replaces* the old ID, which must be
+drained before the MDS retires it. An ID that merely appears under another name must not be drained.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ def status_entries(observed: ObservedCluster) -> dict[str, DiskStatus]:
 
 def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
+    # IDs that were recorded for another cluster ID mean nothing to this MDS.
     before = status_entries(observed) if observed.status.cluster_id == observed.cluster_id else {}
     running = _running(observed)
     recorded_ids = {name: item.id for name, item in before.items()}
@@ -44,6 +48,9 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
 
         This is normally `daemon_id` itself. If that disk now runs under another daemon's name, for example because
         device names have changed, the absent disk is the one that it displaced.
+
+        Suppose that daemon A had ID 1 and B had ID 2. Disk 2 fails, and after a reboot disk 1 has its device name, so B
+        runs with ID 1 and A is down. `missing(1)` is then 2, which becomes the ID of A.
         """
         visited = set()
         while daemon_id in running_names and daemon_id not in visited:
@@ -54,7 +61,7 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     found = {}
     for name in {*before, *running}:
         replaces = list(before[name].replaces) if name in before else []
-        # Disks that have only swapped names among themselves do not replace anything.
+        # Only an ID that no daemon had before is a new disk. Disks that have swapped names do not replace anything.
         if name in running and running[name] not in all_recorded:
             replaces.append(recorded_ids.get(name, 0))
         left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
@@ -72,4 +79,5 @@ def _running(observed: ObservedCluster) -> dict[str, int]:
         name = pod.metadata.labels.get(names.LABEL_DAEMON)
         if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
             daemons.setdefault(view.id, set()).add(name)
+    # An ID that matches several pods is ambiguous, and is left out.
     return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}

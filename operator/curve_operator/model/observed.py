@@ -1,6 +1,9 @@
 """The observed state of a cluster: its Kubernetes objects, the nodes, and what the MDS and etcd report.
 
 This is plain data, so that planning needs no I/O. The module also has helpers that interpret pods and workloads.
+
+A *view* is what the MDS, etcd or a service reports about something. A *workload* is a StatefulSet or a Deployment. Each
+chunkserver, metaserver and etcd member has a StatefulSet of its own, whose name is that of the *daemon*.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ class ChunkserverView:
         missed_heartbeats: Whether it has missed heartbeats, even if not yet enough to count as offline.
         meta: Whether it is a metaserver.
         capacity: The capacity in bytes.
+        server: The name of its node, or a made-up name if its zone is simulated or its disk is a PVC.
+        copysets: The number of copysets of which it holds a replica.
     """
 
     id: int
@@ -138,7 +143,10 @@ class MdsView:
         return next((item for item in self.pools if item.name == name), None)
 
     def is_otherwise_healthy(self, pool: str) -> bool:
-        """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
+        """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable.
+
+        This compares only numbers. Each unavailable daemon explains as many unhealthy copysets as it has replicas.
+        """
         lacking = sum(each.copysets - each.copysets_healthy for each in self.pools if each.name == pool)
         return lacking <= sum(view.copysets for view in self.chunkservers if view.pool == pool and view.is_unavailable)
 
@@ -147,7 +155,7 @@ class MdsView:
         """The number of unhealthy copysets outside local pools."""
         lacking = {each.name: each.copysets - each.copysets_healthy for each in self.pools}
         local = sum(count for name, count in lacking.items() if is_local_pool(name))
-        # The MDS counts the totals and the pools at different moments.
+        # The MDS counts the totals and the pools at different moments, so take the worse of the two.
         return max(self.copysets - self.copysets_healthy, sum(lacking.values())) - local
 
     @property
@@ -401,6 +409,8 @@ class ObservedCluster(ObservedResource):
 
         Kubernetes marks all pods of an unreachable node as not ready, until some seconds after the node returns. The
         container statuses keep what the node last reported.
+
+        A rollout updates a daemon that is down at once. It must not do so to one that only appears to be down.
         """
         reason = ""
         for pod in pods:

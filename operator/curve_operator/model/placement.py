@@ -3,6 +3,15 @@
 The MDS puts the replicas of each piece of data into different zones. A node's zone comes from the spec or its label, or
 else the node is its own zone. If there are fewer nodes than a pool needs zones, the disks are divided among simulated
 zones, so that a small cluster still works. This module performs no I/O.
+
+A *slot* is one disk with the daemon that should run on it. It registers with the MDS under a zone and a *server* name.
+The MDS allows a server in only one zone, so each simulated zone of a node needs a server name of its own:
+
+- In a real zone, a disk of node n1 has, for example, the zone rack1 and the server n1.
+- In simulated zones, its disks have the zones zone1, zone2 and zone3, and the servers n1-zone1, n1-zone2 and n1-zone3.
+
+The zone is real exactly if the server is the node. A disk keeps what it has registered with, until
+`planning.zone_spread` moves it from a simulated zone to its `target_zone`.
 """
 
 from __future__ import annotations
@@ -125,6 +134,7 @@ class ClusterLayout:
         crowding: Metaservers that are being removed because their node has another one.
         etcd_candidates: The nodes on which etcd members should run.
         problems: Changes of the spec that existing daemons cannot follow.
+        spread: The work that remains in moving disks from simulated zones to real ones.
     """
 
     slots: tuple[Slot, ...]
@@ -179,6 +189,7 @@ def compute_layout(
     slots += claim_slots(settings.name, settings.storage.claim_sets, names.claim_chunkserver_name)
     pool_of_slot = {slot.name: slot.disk.pool for slot in slots}
     removed = tuple(item for item in existing if item.name not in pool_of_slot)
+    # etcd runs on the nodes in `spec.nodes`, or else on the storage nodes that have more than local disks.
     if settings.nodes:
         candidates = [name for name in settings.nodes if name in known]
     else:
@@ -225,14 +236,17 @@ def _place_pool(
     remembered = [item for item in remembered if item.pool == pool.name]
     needed = pool.zone_count
     zones, notes = zones_of(() if pool.local else requests, known, needed)
+    # Collect the zones and servers that disks already have. A StatefulSet takes precedence over the status.
     domains = _failure_domains(remembered)
     for node, on_node in _failure_domains(existing).items():
         domains.setdefault(node, {}).update(on_node)
     target_zones = {item.node: item.target_zone for item in (*remembered, *existing) if item.target_zone}
     slots: list[Slot] = []
+    # `position` counts the pool's disks, so that new ones take the simulated zones in turn.
     position = 0
     for request, disk in desired:
         name = names.chunkserver_name(cluster, request.node, disk.path)
+        # A node that does not exist gets no new chunkserver, but an existing one stays, or it would count as removed.
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
             continue
         if pool.local:
@@ -359,6 +373,7 @@ def zones_of(
     explicit = {request.node: request.zone for request in present if request.zone}
     labelled = {request.node: known[request.node].labels.get(ZONE_LABEL, "") for request in present}
     by_label = {**{node: zone for node, zone in labelled.items() if zone}, **explicit}
+    # The zones from the spec and the labels are used only if every node has one and there are enough of them.
     if len(by_label) == len(present) and len(set(by_label.values())) >= needed:
         return by_label, ()
     if len(present) >= needed:

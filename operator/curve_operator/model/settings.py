@@ -81,7 +81,11 @@ class EtcdSettings:
 
 @dataclass(frozen=True)
 class MdsSettings:
-    """The resolved settings of the MDS."""
+    """The resolved settings of the MDS.
+
+    Attributes:
+        keys_secret: The Secret with the keyring that encrypts data, or "" without encryption.
+    """
 
     count: int
     port: int
@@ -144,7 +148,15 @@ class MetaserverSettings:
 
 @dataclass(frozen=True)
 class SnapshotCloneSettings:
-    """The resolved settings of the snapshotclone service. Settings that the spec omits are empty."""
+    """The resolved settings of the snapshotclone service. Settings that the spec omits are empty.
+
+    Attributes:
+        location: The URL of the backup target.
+        credentials_secret: The Secret with the S3 credentials for the backup target.
+        keys_secret: The Secret with the keyring that encrypts data and backups.
+        users_secret: The Secret with the users of the REST API, which is served only if this is set.
+        account: The ServiceAccount of its pods.
+    """
 
     count: int
     rpc_port: int

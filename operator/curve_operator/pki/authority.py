@@ -1,6 +1,15 @@
 """A cluster's certificate authority (CA): issuing and renewing certificates, and rotating the CA itself.
 
 The current time is always passed in as a timezone-aware datetime.
+
+A *leaf* is a certificate that the CA issues. Peers accept the leaves of every CA in their *trust bundle*. A rotation
+never presents a leaf that a peer does not trust yet, because it takes three steps:
+
+1. CA_RENEW_BEFORE ahead of its expiry, the CA gets a successor, which is in the bundle but does not sign.
+2. CA_OVERLAP later, the successor signs, and the leaves are reissued. The old CA is *retired*, but stays in the bundle.
+3. The retired CA leaves the bundle when it has expired.
+
+A *replacement* after a leak takes the same steps, but waits for the pods to confirm each one, and not for the clock.
 """
 
 from __future__ import annotations
@@ -25,9 +34,10 @@ LEAF_RENEW_BEFORE = timedelta(days=120)
 CLOCK_SKEW = timedelta(days=1)
 """How far certificates are backdated, so that machines with a slow clock accept them."""
 _SKIPPED_OVERLAP = CA_OVERLAP + CLOCK_SKEW
-"""How much further a CA is backdated if the pods confirm that they trust it.
+"""How much further the new CA of a replacement is backdated.
 
-The operator and the nodes move to a CA that signs only when it is older than CA_OVERLAP. This makes them move at once.
+Leaves of a retired CA are reissued only when the current CA is older than CA_OVERLAP (see `renewal_reason`), and nodes
+follow the same rule. In a replacement the pods have confirmed their trust, so the CA is made to look that old at once.
 """
 
 
@@ -94,6 +104,7 @@ def rotate(authority: Authority, cluster: str, now: datetime, *, hold: bool = Fa
 
     With `hold`, the caller waits for the pods instead of the clock, and the only step is the repair of wrong dates.
     """
+    # A CA that was created while the clock was ahead is not valid yet, and neither is anything that it has signed.
     if any(is_premature(pair.cert, now) for pair in (authority.current, authority.upcoming) if pair):
         start = now - _SKIPPED_OVERLAP if hold else now
         upcoming = authority.upcoming and _correct_dates(authority.upcoming, now, start)
@@ -218,8 +229,8 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
     except ValueError:
         return "the certificate cannot be parsed"
     signers = [authority.current.certificate]
-    # The current CA may have replaced a lost one and not be trusted everywhere yet, so keep certificates of the earlier
-    # CAs.
+    # A CA that has replaced a lost one signs from the start, before all peers trust it. Until they do, the leaves of
+    # the retired CAs are better than new ones. In an ordinary rotation, the CA is already older than CA_OVERLAP.
     if not known or now - issued_at(authority.current.cert) < CA_OVERLAP:
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):

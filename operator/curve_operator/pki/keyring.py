@@ -111,6 +111,7 @@ def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tupl
             ),
             f"removing key {expired[0]}: it was replaced {REMOVE_AFTER.days} days ago, so its tokens have expired",
         )
+    # A key that is neither active nor replaced is being distributed. No further key is added until it signs.
     not_yet_active = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
     if not_yet_active:
         newest = max(not_yet_active, key=_number)

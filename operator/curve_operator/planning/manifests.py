@@ -91,6 +91,8 @@ def complete(settings: ClusterSettings, manifest: Manifest) -> Manifest:
 
     Only Jobs get an owner reference. For daemons and Secrets, a foreground deletion of the cluster would let the
     garbage collector delete them despite the finalizer. The controllers' `deletion` modules remove them instead.
+
+    `planning.rollout` compares the hash to tell whether applying the manifest would restart pods.
     """
     metadata = manifest["metadata"]
     metadata["namespace"] = settings.namespace

@@ -49,6 +49,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     locations = _listed_locations(desired, known) if desired.nodes else _chunkserver_locations(layout)
     allowed = set(desired.nodes) or {location.node for location in locations}
     own = {location.node: location.zone for location in locations if location.server == location.node}
+    # These metaservers were drained and deleted. Their directories still hold old data, and are never used again.
     released = set(observed.status.metaservers_released)
     # Existing metaservers are kept first, because they hold data.
     held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
@@ -60,7 +61,8 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     has_enough_nodes = (
         len(nodes) >= desired.replicas and len({own[node] for node in nodes & own.keys()}) >= desired.zones
     )
-    # With enough nodes, only the best metaserver of each node stays.
+    # With enough nodes, only the best metaserver of each node stays. `held` is sorted best first, so in reverse order
+    # the best one is assigned last.
     first = {slot.node: slot for slot in reversed(held)}
     separate = [slot for slot in held if slot is first[slot.node] or not has_enough_nodes]
     slots = _cap(desired.count, separate, own)
@@ -119,6 +121,7 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
             leaves = bool(before[slot.name].removed_at)
             created = ""
         unavailable = slot.node not in known or not known[slot.node].ready
+        # Prefer one that is not being removed, then one on a ready node, and then the oldest.
         return leaves, unavailable, created, slot.node, slot.disk.path
 
     found = []
@@ -175,6 +178,7 @@ def _next_location(
     zones = Counter(_zone(slot, own) for slot in slots)
     nodes = Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
+    # The second test excludes the real zone of a node that still has metaservers in simulated zones.
     free = [location for location in locations if location.server not in servers and not nodes[location.server]]
     if not free and len(slots) < desired.replicas and len(zones) >= desired.zones:
         free = [

@@ -1,4 +1,9 @@
-"""Plan updates that keep the cluster available: one failure domain at a time, and only while it is healthy."""
+"""Plan updates that keep the cluster available: one failure domain at a time, and only while it is healthy.
+
+A workload is a StatefulSet or a Deployment. Applying a changed pod template restarts its pods, so the operator paces a
+rollout by choosing which manifests to apply in each reconcile. An annotation holds the hash of the template. If only
+other fields differ, nothing restarts, and the manifest is applied at once.
+"""
 
 from __future__ import annotations
 
@@ -98,10 +103,12 @@ def plan_rollout(
     if not changed:
         return done
     plan.updating = True
+    # First update the workloads that are really down, which costs no availability.
     unready = [(manifest, present) for manifest, present in changed if ready_replicas(present) == 0]
     for manifest, present in unready:
         name = manifest["metadata"]["name"]
         why = unknown_state(name)
+        # While it is unknown whether one daemon runs, no healthy one is restarted either.
         gate = why or gate
         # Kubernetes can leave a running pod unready after its node recovers. Such a pod, whose containers are ready, is
         # not updated while another workload is unready or restarting. Otherwise it is updated like a pod that is down,
@@ -113,6 +120,7 @@ def plan_rollout(
             busy.append(name)
     if not changed:
         return False
+    # The others are running. Restart one failure domain of them, if no workload is busy and the gate is open.
     left = f"{len(changed)} {component} to restart with new settings"
     if busy:
         plan.wait_for(f"{left}: {busy[0]} must be ready first")

@@ -5,6 +5,16 @@ is at risk. This module decides whether a drain may start, because retirement ca
 
 A disk's daemon is known by name in Kubernetes and by ID in the MDS (see `model.daemon_ids`). A view is the MDS's report
 on one ID, and a copyset is a Raft group of which the disk holds one replica.
+
+A disk that is removed from the spec goes through these stages:
+
+1. It keeps running for GRACE_PERIOD, and for as long as `_drain_blocker` finds a reason.
+2. It is drained. The operator records the ID in an annotation of the StatefulSet. If the disk returns to the spec, it
+   cancels only such drains of its own, and not those of an administrator.
+3. The MDS *retires* the empty disk, and never accepts its ID again.
+4. The operator *releases* it, which means that it deletes the StatefulSet.
+
+A disk that was exchanged for an empty one leaves its old ID behind, in `DaemonIds.replaces`. That is drained too.
 """
 
 from __future__ import annotations
@@ -97,7 +107,11 @@ def mds_untrusted_reason(observed: ObservedCluster) -> str:
 
 
 def space_shortage(capacities: Mapping[str, int], pool: PoolView, zones: int) -> str:
-    """Return a message if these capacities, in bytes by zone, cannot hold the pool's data, otherwise ""."""
+    """Return a message if these capacities, in bytes by zone, cannot hold the pool's data, otherwise "".
+
+    For example, 3 replicas of 100 GiB in 3 zones need 100 GiB in each. Zones of 1000, 1000 and 50 GiB contribute only
+    100 + 100 + 45 of the 300 GiB, so they do not suffice.
+    """
     # Every other zone holds at least one replica, which limits how much of one zone's capacity can be used.
     zone_limit = (pool.replicas - zones + 1) * pool.used
     if sum(min(int(size * MAX_UTILIZATION), zone_limit) for size in capacities.values()) >= pool.replicas * pool.used:
@@ -152,7 +166,8 @@ class _ScaleInPlanner:
         if identity.replaces:
             return False
         if identity.id in self._observed.mds.retired:
-            # The disk may have been emptied since, and have registered under a new ID.
+            # The disk may have been emptied since, and have registered again. Its new ID would be a higher one in the
+            # same zone that belongs to no known daemon.
             if any(each.id > identity.id and each.zone in (item.zone, item.target_zone) for each in self._unmatched):
                 return False
             why = f"the MDS has retired daemon ID {identity.id}"
@@ -231,11 +246,13 @@ class _ScaleInPlanner:
 
     def _drain_blocker(self, item: ExistingDaemon, view: ChunkserverView) -> str:
         """Return why the daemon's drain must not start, or "" if it may."""
+        # A disk that is offline and empty contributes nothing, so only the grace period applies to it.
         if view.online or view.copysets:
             if item.is_local and self._shortages[item.pool]:
                 return self._shortages[item.pool]
             if view.online and view.missed_heartbeats:
                 return "the daemon has missed heartbeats, and will be drained when it recovers or is declared offline"
+            # A new disk on the same node that has not registered may be this very disk under another path.
             new = [
                 slot
                 for slot in self._disks.slots
@@ -246,6 +263,7 @@ class _ScaleInPlanner:
                     f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
                     f"restore the old name, or hand the disk over: kubectl delete sts,cm {shell_word(item.name)}"
                 )
+            # A misspelled node name looks like the removal of one node and the addition of one that does not exist.
             used = {each.node for each in _all(self._disks)}
             if missing := [node for node in self._disks.missing_nodes if node not in used]:
                 return f"spec names the node {missing[0]}, which does not exist: correct that first"

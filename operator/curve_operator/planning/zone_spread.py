@@ -84,6 +84,7 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
     mds = observed.mds
     pool = mds.pool(desired.name)
     was_created = observed.status.meta_pool_created if desired.meta else observed.status.pool_created
+    # A pool that has never existed has no replicas to endanger.
     if mds.known and pool is None and not was_created:
         return None
     if doubt := mds_untrusted_reason(observed):

@@ -65,6 +65,8 @@ async def monitor_namespaces(
 ) -> None:
     """Warn periodically about unmanaged clusters, and return when the set of accessible namespaces changes.
 
+    The watches are fixed at startup, so the operator then exits, and starts again with the new set.
+
     Args:
         publisher: Writes the warnings as events on the Lease.
         operator_id: The namespace/name of this operator's Lease.

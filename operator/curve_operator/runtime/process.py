@@ -63,6 +63,7 @@ class OperatorProcess:
                 todo="Pass --image or set CURVE_IMAGE in the Deployment",
             )
         clock = SystemClock()
+        # The two callbacks are the health and readiness checks. They report no problem, even for a standby.
         endpoint = HttpEndpoint(*self.http, metrics.registry(), lambda: None, lambda: None)
         await endpoint.start()
         try:

@@ -102,8 +102,8 @@ def _health_event(subject: str, before: Status | None, after: Status) -> EventTe
     earlier = _failing_components(before)
     failing = _failing_components(after)
     cause = next(iter(failing), None)
-    # With unchanged health, report only a more fundamental failure. If no component was failing before, the pod's
-    # readiness has merely caught up with what the MDS had already reported.
+    # With unchanged health, report only a root cause that was not failing before. If no component at all was failing, a
+    # pod's readiness has merely caught up with what the MDS had already reported.
     if new == old and (cause is None or not earlier or cause in earlier):
         return None
     if cause is not None:

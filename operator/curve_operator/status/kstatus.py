@@ -23,12 +23,15 @@ def kstatus_conditions(
         for name in ("Accepted", "Reconciled")
         if name in conditions and conditions[name].status == "False"
     ]
+    # A rejected spec or a bug in the operator needs a person. Any other failure may pass when it is retried.
     stuck = next((item for item in failed if item.type == "Accepted" or item.reason == "InternalError"), None)
     if stuck:
         return [
             ConditionUpdate("Reconciling", False, "Stalled"),
             ConditionUpdate("Stalled", True, stuck.reason, stuck.message),
         ]
+    # A change of the spec shows in the generation for only one reconcile. The previous conditions carry it on until
+    # there is nothing left to wait for.
     was_unsettled = any(item.type in TYPES and item.status == "True" for item in before.conditions)
     unfinished = was_unsettled or before.observed_generation != after.observed_generation
     busy = bool(after.waiting_for) or ("Progressing" in conditions and conditions["Progressing"].status == "True")

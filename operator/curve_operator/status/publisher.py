@@ -50,6 +50,7 @@ def error_status(model: type[S], resource: CustomResource, error: Exception, now
     before = read_status(model, resource.status)
     generation = resource.metadata.generation
     if isinstance(error, CurveError):
+        # The operator could not observe the state, for example because the API server refused a request.
         reason = "LookFailed"
         text = str(error)
     else:
@@ -114,7 +115,10 @@ def _stored_status(resource: CustomResource, new: ClusterStatus | FilesystemStat
 
 
 def has_changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
-    """Return whether the status needs to be written. Condition timestamps are stable, so every difference counts."""
+    """Return whether the status needs to be written. Condition timestamps are stable, so every difference counts.
+
+    Stored fields that this version of the operator does not write are ignored.
+    """
     return {key: value for key, value in before.items() if key in after} != dict(after)
 
 

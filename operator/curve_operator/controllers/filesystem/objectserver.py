@@ -68,6 +68,7 @@ def plan_object_servers(
     }
     pods = _pod_options(desired, observed)
     gate = _restart_blocker(cluster, observed)
+    # A drain normally leaves one pod running. If no other node could take a pod, that would block it forever.
     max_unavailable = PODS if _is_confined_to_one_node(observed, pods) else 1
     budget = manifests.render(
         cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=max_unavailable
@@ -85,6 +86,7 @@ def plan_object_servers(
         )
         workload = _workload(desired, cluster, pods, config)
         is_current = plan_rollout(plan, "object server", [workload], observed.objects, gate=gate)
+        # Moving a pod is a restart too, so it waits until no rollout is under way or blocked.
         if is_current and not gate:
             _plan_spread(observed, pods, now, plan)
     ready = ready_replicas(observed.get(Deployment, name))
@@ -132,6 +134,7 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
 def _restart_blocker(cluster: ClusterSettings, observed: ObservedFilesystem) -> str:
     """Return why object servers must not be restarted now, or "" if they may be."""
     busy = cluster.paused or observed.cluster_status.phase == "Updating"
+    # After a change of the cluster's spec, its phase does not show the update until the cluster has been reconciled.
     is_status_outdated = observed.cluster_status.observed_generation != cluster.generation
     return "the cluster's daemons must be updated first" if busy or is_status_outdated else ""
 
@@ -163,12 +166,14 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
 
 def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
     """Delete the standby object server pod if it shares a node with the active one while another node is free."""
+    # The active pod is the one that has attached the volume.
     holder = observed.volume.holder if observed.volume else None
     active = host_of(holder.address) if isinstance(holder, ObjectServerHolder) else ""
     others = [pod for pod in observed.live_pods if pod.status.pod_ip != active]
     steady = sum(
         is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.MOVE_INTERVAL for pod in observed.live_pods
     )
+    # Act only if both pods are on one node, have been ready for a while, and the standby can be told from the other.
     if not observed.only_node or steady != PODS or len(others) != 1:
         return
     free = [
@@ -199,7 +204,8 @@ def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOp
         "sources": manifests.projected_sources(cluster, name, FILE, names.OBJECT_SERVER),
     }
     # During a rollout the old pods may occupy all nodes, so a new pod must above all avoid the other new pod. The
-    # operator sets its own revision label, because `matchLabelKeys` requires Kubernetes 1.31.
+    # operator labels the pods with their revision itself, because `matchLabelKeys` requires Kubernetes 1.31. The first
+    # rendering only provides the template's hash, which serves as that revision.
     plain = manifests.render(cluster, "objectserver.yaml.j2", **values)
     own = {**labels, names.LABEL_REVISION: plain["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]}
     anti_affinity = {

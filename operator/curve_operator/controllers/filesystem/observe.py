@@ -1,4 +1,10 @@
-"""Read the state that a file system's plan needs from Kubernetes, the MDS, the metaservers and the object store."""
+"""Read the state that a file system's plan needs from Kubernetes, the MDS, the metaservers and the object store.
+
+Unless it uses S3, a CurveFilesystem provides its own object stores, each with a block volume and object servers. They
+are numbered, and the first is 0. An administrator can let other file systems use them too. Such a file system *shares*
+the stores if it was created in one, and is a *guest* if it was given one as a further store. Both must be found,
+because deleting a store would destroy their data.
+"""
 
 from __future__ import annotations
 
@@ -126,6 +132,7 @@ async def observe(
 async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> dict[int, StoreObjects]:
     """Return the Kubernetes objects and the pods of the file system's stores, by the number of the store."""
     labels = names.store_labels(desired.spec.cluster_name, desired.name)
+    # Each store has its own instance label, so list those of all file systems and pick this one's afterwards.
     selector = selectors.match_labels({key: value for key, value in labels.items() if key != names.LABEL_INSTANCE})
     manifests, pods = await asyncio.gather(
         list_owned(kube, KINDS, desired.namespace, selector),
@@ -236,6 +243,7 @@ async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed
             reported = await with_added_volumes(cluster.mds, reported, desired.name)
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
+    # The remaining queries need a file system that is this resource's and has been completely created.
     if record is None or record.store != desired.store or record.state != "ready":
         return reported
     try:
@@ -259,6 +267,8 @@ async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed
         )
     except CurveError as error:
         reported = replace(reported, usage_error=str(error))
+    # The cold store, which receives only long unchanged files, is checked separately. Its outage leaves the file system
+    # ready.
     regular = record.stores.regular
     cold = [each for each in record.stores.active if each not in regular]
     return replace(

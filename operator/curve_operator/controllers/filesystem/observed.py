@@ -2,6 +2,10 @@
 
 "A restore" is a restore of the cluster's metadata from a backup. It can bring back a state in which the MDS does not
 know a file system or the labels of its volume, although their data exists.
+
+A file system without S3 keeps its objects on a block volume at a path that is derived from its name. Two labels on that
+volume record the name and the ID of the file system (see `StoreVolume`). The path alone proves nothing, because an
+administrator can put another volume there.
 """
 
 from __future__ import annotations
@@ -206,6 +210,7 @@ class ObservedFilesystem(ObservedResource):
         volume = self.reported.volume
         if volume is None or self.is_from_other_cluster:
             return None
+        # With this annotation, an administrator declares that the volume is the right one.
         if self.resource.metadata.annotations.get(names.ANNOTATION_STORE_VOLUME) == str(volume.id):
             return volume
         if self.status.volume_id:
@@ -235,12 +240,15 @@ class ObservedFilesystem(ObservedResource):
         This happens when etcd is restored from an older backup.
         """
         record = self.reported.record
+        # Either nothing can be said, or the MDS knows the file system. A record whose creation is unfinished does not
+        # account for data in the store.
         if self.reported.error or self.is_from_other_cluster or (record and record.state != "creating"):
             return False
         stray = self.reported.stray
         volume = self.volume or (stray if stray and not stray.trashed else None)
         if volume is None or volume.content == DELETED:
             return False
+        # The volume's label or this resource's status shows that a file system was once created in it.
         return bool(volume.content or self.status.id)
 
     def running_pods(self, now: datetime) -> list[str]:

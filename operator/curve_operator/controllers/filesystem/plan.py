@@ -2,6 +2,10 @@
 
 The order is: the finalizer, the object store that holds the file data, the file system in the MDS, and then its quota,
 further stores and metadata partitions. Each step waits for the one before it, usually until a later reconcile.
+
+A file system is *lost* if it once existed but the MDS no longer has it, for example after a restore of an older
+metadata backup. The resource is then rejected. If the restore has found the file system on the metaservers, an
+administrator can *adopt* it, which registers it under its name again.
 """
 
 from __future__ import annotations
@@ -42,11 +46,13 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         if not blockers:
             deletion.plan_teardown(desired, observed, now, plan)
             return plan
+        # A file system whose deletion is blocked must keep working, so planning continues.
         deletion.plan_blocked(desired, blockers, plan)
     rejection = _rejection(desired, observed)
     plan.conditions.append(rejection or ConditionUpdate("Accepted", True, "Valid"))
     cluster_deleting = observed.cluster_resource is not None and observed.cluster_resource.is_deleting
     if rejection is not None:
+        # A resource that has created nothing yet must not begin to do so in a cluster that is being deleted.
         holds_lost_data = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
         if holds_lost_data and not desired.paused and (started or not cluster_deleting):
             # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
@@ -63,9 +69,11 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         plan,
         ConditionUpdate("ClusterReady", not cluster_error, "NotReady" if cluster_error else "Reachable", cluster_error),
     )
+    # A file system that has been started keeps its object servers even while the cluster does not answer.
     if observed.cluster is None or (cluster_error and not started):
         return plan
     store_condition = _plan_store(desired, observed, now, plan)
+    # A condition that is True only reports a missing standby pod, which holds nothing up.
     store_problem = None if store_condition is None or store_condition.ok else store_condition
     record = observed.own_record(desired.store)
     created = record is not None and record.state == "ready"
@@ -85,6 +93,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         added_stores.plan_stores(desired, observed, record, now, plan)
         _plan_partitions(desired, observed, record, plan)
         space.plan_conditions(desired, observed, now, plan)
+    # A restore has found file systems without names. This may be one of them, so no empty one is created.
     elif store_problem is None and (text := adoption.adoption_advice(desired, observed)):
         _add_condition(plan, ConditionUpdate("MetadataReady", False, "Restored", text))
     elif store_problem is None and observed.options is not None and not observed.deleting:
@@ -133,6 +142,7 @@ def _plan_partitions(
     desired: FilesystemSettings, observed: ObservedFilesystem, record: FilesystemRecord, plan: FilesystemPlan
 ) -> None:
     count = _partition_count(desired, observed)
+    # A known usage shows that the metaservers answer.
     if count > record.partitions and observed.reported.usage is not None and not observed.deleting:
         plan.calls.append(AddPartitions(record.name, count, f"it has {record.partitions} of {count} partitions"))
     elif count < record.partitions and desired.spec.metadata_partitions:
@@ -212,6 +222,7 @@ def _plan_existing(
         )
         plan.conditions.append(ConditionUpdate("GarbageCollected", False, "DeletionRefused", text))
     volume = observed.volume
+    # This label later tells a volume with lost data from one that has never been used.
     if volume is not None and volume.store_of == desired.name and volume.data != str(record.id):
         plan.calls.append(
             LabelVolume(

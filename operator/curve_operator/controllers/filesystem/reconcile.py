@@ -67,6 +67,7 @@ class FilesystemReconciler:
         mds = self._connections.setdefault(f"{desired.namespace}/{desired.name}", MdsConnection())
         observed = await observe(self.kube, mds, desired, resource, self.image)
         plan = make_plan(desired, observed, now)
+        # The leader Lease may have been lost while observing, and another operator process may be acting now.
         if not self.is_leader():
             return REQUEUE_WAITING
         errors, changed = await apply_plan(self.kube, mds, observed, plan)

@@ -1,4 +1,8 @@
-"""Parse a `CurveFilesystem` resource into `FilesystemSettings`."""
+"""Parse a `CurveFilesystem` resource into `FilesystemSettings`.
+
+Without S3, the resource provides its own object stores, each behind a Service. The first has the number 0. The Service
+of an additional store has the same name followed by a dash and the store's number.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +67,7 @@ class FilesystemSettings:
         """Return the number of the store at this location, or None if this resource does not provide it."""
         if location == self.store:
             return 0
+        # Take the number from the end of the Service's name, and accept it only if it yields exactly this location.
         match = re.match(r"curve://[^.]+-([0-9]+)\.", location)
         return int(match[1]) if match and self.for_added_store(int(match[1])).store == location else None
 
@@ -70,6 +75,9 @@ class FilesystemSettings:
         """Return the number of this file system's object store that a URL may refer to, or None if there is none.
 
         Every DNS name of the store's Service counts, with or without the namespace and the domain.
+
+        Unlike `store_number`, this therefore also recognizes a URL that an administrator has written for another file
+        system.
         """
         host = rf"{names.store_name(self.name)}(?:-([1-9][0-9]*))?(?:\.{self.namespace}(?:\.svc[^:]*)?)?"
         match = re.match(rf"curve://{host}(?:[:/]|$)", location.lower())
@@ -135,6 +143,7 @@ def parse_filesystem(resource: CurveFilesystem) -> FilesystemSettings:
     annotations = resource.metadata.annotations
     spec = validated(FilesystemSpec, resource)
     status = read_status(FilesystemStatus, resource.status)
+    # The reader only parses `config` and collects messages here, so it needs no real cluster spec.
     reader = SpecReader(ClusterSpec(), "")
     report_pruned_fields(reader, FilesystemSpec, resource, is_deployed=bool(status.cluster_id))
     return FilesystemSettings(

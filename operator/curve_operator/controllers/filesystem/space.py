@@ -1,4 +1,8 @@
-"""Report the space of a file system's object store, and whether a worker frees it. This module performs no I/O."""
+"""Report the space of a file system's object store, and whether a worker frees it. This module performs no I/O.
+
+The worker is the maintenance worker, which compacts files and deletes unused objects. A store's *capacity* is its
+present size, and its *limit* is the size to which it can still grow. Both are unknown for S3.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ WORKER_GRACE = timedelta(minutes=2)
 
 
 def space_status(report: SpaceReport) -> SpaceStatus:
-    """Convert a report on the capacity and usage of a file system's object store to the field `status.space`."""
+    """Convert a report on the capacity and usage of a file system's object store to the field `status.space`.
+
+    Live data can be read by applications. Hidden data has been overwritten and awaits compaction. Pending data awaits
+    the deletion of its objects.
+    """
     return SpaceStatus(
         capacity_bytes=report.capacity or 0,
         free_bytes=report.free or 0,
@@ -50,6 +58,8 @@ def _worker_condition(
 ) -> ConditionUpdate:
     if report.worker_active:
         return ConditionUpdate("WorkerActive", True, "Reporting")
+    # The condition itself times the grace period. It is absent while the metaservers do not answer, then starts as
+    # Unknown, and becomes False if it has stayed so for WORKER_GRACE.
     before = next((each for each in observed.status.conditions if each.type == "WorkerActive"), None)
     if before is None or (before.status == "Unknown" and now - parse_time(before.last_transition_time) < WORKER_GRACE):
         return ConditionUpdate("WorkerActive", None, "Starting", "the worker has not reported yet")
@@ -64,6 +74,7 @@ def _worker_condition(
 def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, report: SpaceReport) -> ConditionUpdate:
     volume = observed.volume
     below_max_size = volume is not None and volume.size < desired.max_volume_size
+    # The spec would let the volume grow, but the store reports that it cannot. The pool must be what limits it.
     if below_max_size and report.capacity and report.limit == report.capacity:
         growth = "its volume cannot grow to objectServer.maxSize because the pool has no space"
         reason = "PoolFull"

@@ -35,6 +35,7 @@ def build_status(
     created = record if record is not None and record.state == "ready" else None
     usage = reported.usage if created else None
     false_conditions = {update.type: update.message for update in plan.conditions if update.ok is False}
+    # Only these conditions keep the file system from being ready. Others, such as low space, appear in the message.
     problems = [
         false_conditions[name]
         for name in ("Accepted", "ClusterReady", "StoreReady", "MetadataReady")
@@ -53,6 +54,7 @@ def build_status(
         message = next(iter([*errors, *false_conditions.values()]), "the file system can be mounted")
     else:
         started = names.FILESYSTEM_FINALIZER in observed.finalizers
+        # The status gets an ID when the file system has been created, so this is an outage.
         if before.id or created:
             phase = "Unavailable"
         else:
@@ -64,6 +66,7 @@ def build_status(
         ConditionUpdate("Ready", ready, "Serving" if ready else "NotServing", message),
     ]
     unknown = observed.cluster_resource is not None and (reported.error or reported.usage_error)
+    # `in_use` describes what a deletion would lose. The cluster's reconcile reads it from this status.
     in_use = ""
     if observed.cluster_resource is not None:
         # A file system that cannot be examined stays in use, so that its cluster's deletion remains blocked.

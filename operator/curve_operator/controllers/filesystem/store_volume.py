@@ -1,4 +1,13 @@
-"""Plan the block volume that holds a file system's object store: its creation, ownership and size."""
+"""Plan the block volume that holds a file system's object store: its creation, ownership and size.
+
+The volume is expected at a path that is derived from the file system's name, and has a label with that name
+(`store_of`). If it has been renamed or deleted, it is reported as the *stray* volume. A volume that has held data is
+never replaced by an empty one, which would hide the loss. The condition then tells the administrator how to get it
+back.
+
+A *restore* is that of a metadata backup. It can *find* volumes on the chunkservers that the backup does not contain.
+These have lost their path and labels, until an administrator *adopts* them under a path.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +115,7 @@ def _plan_missing(
     """Plan the creation of the volume, unless it would replace one that held data."""
     path = names.store_volume(desired.name)
     reported = observed.reported
+    # `sharing` are other file systems that were created in this store, so it has held data in that case too.
     if observed.has_data(desired.store) or reported.sharing:
         return _store_not_ready("VolumeLost", recovery_advice(desired, observed))
     if text := adoption.adoption_advice(desired, observed):

@@ -23,6 +23,7 @@ from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 
 DATA_LABEL = "filesystem-id"
+"""The label with the ID of the file system whose data a volume holds. `VOLUME_LABEL` has that file system's name."""
 
 
 async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known: int) -> ReportedState:
@@ -86,7 +87,8 @@ async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
             await service.UpdateVolume(pb.UpdateVolumeRequest(volume=pb.VolumeRef(id=call.id), labels=labels))
         case DeleteVolume():
             volume = pb.VolumeRef(id=call.id)
-            # A forced attach ends the session of an object server that was killed or cut off. It fails if no
+            # A volume cannot be deleted while it is attached, and an object server that was killed or cut off leaves
+            # its session behind. A forced attach takes the volume from it, so that it can be released. That fails if no
             # chunkserver is reachable, and the session then has to expire.
             holder = holder_messages.encode(OperatorHolder())
             with suppress(CurveError):

@@ -1,8 +1,21 @@
 """Decide when abandoned snapshots expire, which a schedule has created but none manages.
 
-A snapshot is abandoned if its VolumeSnapshot was deleted, as with its namespace, or if both its schedule and its PVC
-are gone. The state is kept on the VolumeSnapshotContent, which outlives the namespace and which tenants cannot change.
-A retained backup keeps the policy Retain until its VolumeSnapshot is gone, so a tenant never triggers its deletion.
+A snapshot consists of two objects: the VolumeSnapshot in a tenant's namespace, and the cluster-wide
+VolumeSnapshotContent (the *content*), which stands for the data. The state is kept on the content, which outlives the
+namespace and which tenants cannot change. A *sweep* is one periodic pass over all contents.
+
+A snapshot is abandoned in two cases, and expires when that has lasted for its schedule's `keepDeletedDays`:
+
+- The VolumeSnapshot exists, but its PVC is gone and no schedule manages it. Expiry deletes the VolumeSnapshot, and the
+  deletion policy decides about the data.
+- The VolumeSnapshot was deleted, as with its namespace, and the policy Retain has kept the content. Expiry deletes the
+  content and the data, if the class allows that. The policy stays Retain until then, so a tenant never triggers the
+  deletion of a backup.
+
+A backup that its own schedule has deleted ends in the second case too, but `LABEL_EXPIRED` lets it expire at once.
+
+There are two exemptions from expiry. An administrator can set `ANNOTATION_NEVER_EXPIRE`. A tenant can remove the
+schedule's label from the VolumeSnapshot, which a sweep records on the content as `FOREVER`.
 """
 
 from __future__ import annotations
@@ -108,6 +121,7 @@ class Selection:
 
         Beyond MAX_EXAMINED such contents, a random sample is kept.
         """
+        # This content gives access to an existing snapshot, as for a restore, so that snapshot must not be deleted.
         if handle := item.spec.source.snapshot_handle:
             self.imported.add(handle)
         if (content := parse_content(item)) is None:
@@ -115,6 +129,7 @@ class Selection:
         self.class_names.add(content.class_name)
         if _DAYS.fullmatch(content.keep) and int(content.keep) > self.longest.get(content.series, 0):
             self.longest[content.series] = int(content.keep)
+        # The common case needs no examination: the VolumeSnapshot and its PVC exist, and the annotations are right.
         is_in_use = content.uid in self.observed.labels and content.handle in self.observed.bound
         if is_in_use and not content.abandoned and content.keep == _keep_of(self.observed, content):
             return
@@ -181,7 +196,8 @@ def plan_sweep(
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"
             minimum = classes[each.class_name].minimum_days
-            # The schedule records a change at once, but only on the newest snapshot.
+            # A schedule records a raised `keepDeletedDays` at once, but only on the newest snapshot of each PVC. The
+            # highest value in the series therefore applies to all, in case the schedule is gone before a sweep.
             longest = max(int(keep or DEFAULT_KEEP_DELETED_DAYS), selection.longest.get(each.series, 0))
             if days >= max(longest, minimum) or _is_expiry_confirmed(each, minimum, Ages(now)):
                 result.expired.append(each)
@@ -192,12 +208,16 @@ def plan_sweep(
 
 
 def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> bool:
-    """Return whether a schedule has expired a snapshot, and its content agrees.
+    """Return whether a schedule has expired a snapshot and its content agrees, so that it can be deleted at once.
 
-    A failed backup may have completed since. A tenant can also change a VolumeSnapshot's class or provoke an error.
+    The schedule has decided from the VolumeSnapshot, which a tenant can influence, so the content is checked too.
     """
+    # If the schedule took this complete backup for a failed one, it has completed since or a tenant has provoked an
+    # error, and it stays like any abandoned one. The minimum age is checked again with the content's class, because a
+    # tenant can change that of the VolumeSnapshot.
     if content.ready:
         return content.expired == "ready" and ages.has_reached(content.created, minimum_days)
+    # The backup has never completed, so nothing is lost.
     return bool(content.expired)
 
 
@@ -209,7 +229,10 @@ def _keep_of(observed: Observed, content: Content) -> str:
         return FOREVER
     days = observed.keep_days.get((content.namespace, label or ""))
     if days is None:
-        # A schedule expires only what has its label, so the exemption was withdrawn before a sweep saw that.
+        # The schedule or the VolumeSnapshot is gone, so the recorded value stays, with one exception. Suppose that a
+        # tenant removes the label, a sweep records FOREVER, and the tenant puts the label back. The schedule may then
+        # expire the VolumeSnapshot before the next sweep has cleared FOREVER. A schedule expires only what has its
+        # label, so `expired` proves that the exemption is over.
         return "" if content.expired and content.keep == FOREVER else content.keep
     return "" if days == DEFAULT_KEEP_DELETED_DAYS else str(days)
 
@@ -219,10 +242,15 @@ def _is_abandoned(
 ) -> bool:
     """Return whether no schedule manages a snapshot any more, and its class allows it to expire."""
     observed = selection.observed
+    # The class is missing or invalid, so its rules are unknown, or another content still uses the snapshot.
     if content.class_name not in classes or content.snapshot_handle in selection.imported:
         return False
+    # The VolumeSnapshot is gone, so expiry would delete data that the policy Retain has kept. Only a class with
+    # `delete_expired` permits that.
     if content.uid not in observed.labels:
         return classes[content.class_name].delete_expired
+    # The VolumeSnapshot exists. Expiry would delete only that and leave the data to the policy, which needs no
+    # permission. It is abandoned if its PVC is gone, and its schedule is gone too or now uses other classes.
     managed_classes = managed.get((content.namespace, observed.labels[content.uid]), ())
     return (
         managed_classes is not None
@@ -232,7 +260,11 @@ def _is_abandoned(
 
 
 def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:
-    """Return the days for which a snapshot has been abandoned, and when they were last counted."""
+    """Return the days for which a snapshot has been abandoned, and when they were last counted.
+
+    `recorded` is the value of `ANNOTATION_ABANDONED`. Each call adds at most one day, so a clock that jumps a year
+    ahead costs only one. A recorded time in the future starts the count again.
+    """
     days, _, time = recorded.partition("/")
     if not _DAYS.fullmatch(days) or ages.is_future(time):
         return 0, timestamp(ages.now)

@@ -3,6 +3,9 @@
 A run is one point in time of the schedule, for which each selected PVC gets a VolumeSnapshot. A round is one call of
 `plan_schedule`. A set is a group of block PVCs whose snapshots the CSI driver takes at one instant. Times are UTC
 strings, which compare chronologically. This module performs no I/O.
+
+A history is the schedule's VolumeSnapshots of one PersistentVolume. The name of a VolumeSnapshot ends with a digest of
+its schedule, volume and run, so a round that is repeated finds those that already exist.
 """
 
 from __future__ import annotations
@@ -111,6 +114,7 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
         changes.update(phase="Suspended", message="spec.suspend is true", next_schedule_time=None)
         return SchedulePlan(status.model_copy(update=changes))
 
+    # After a jump of the clock, all ages count from now, so that nothing expires early. The status remembers that time.
     ages = Ages(now, timestamp(now) if _has_clock_jumped(status, now) else status.ages_restart_time or "")
     # Snapshots of an earlier class are left alone, so that local snapshots never displace backups.
     histories: dict[str, list[ScheduledSnapshot]] = defaultdict(list)
@@ -118,19 +122,23 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
         if each.class_name in observed.classes:
             histories[each.volume].append(each)
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
+    # A PVC whose newest snapshot is still in progress is skipped by a run.
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
     run = status.last_schedule_time
     create: list[Manifest] = []
     previous = run or resource.metadata.creation_timestamp
     request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
-    # A previous run in the future means that the clock has jumped back. It must not hold up the schedule.
+    # `due` is the latest scheduled time up to now. Start that run unless it has been started. A previous run in the
+    # future means that the clock has jumped back, and must not hold up the schedule.
     if timestamp(due) > previous or ages.is_future(previous):
         run, create = _start_run(resource, observed, busy, due)
-    # A requested run must cover every PVC, so it waits for the uploads of the previous one.
+    # A user requests a run by changing an annotation. It must cover every PVC, so it waits for the uploads of the
+    # previous one. Its key includes the previous run, so that a reused value yields new names.
     elif request and request != status.started_request and not busy:
         run, create = _start_run(resource, observed, busy, now, f"{request}/{run}")
         changes.update(started_request=request)
+    # The latest run has succeeded once every selected PVC has a ready snapshot from it.
     elif observed.claims and sum(each.ready and each.run == run for each in newest) == len(observed.claims):
         changes.update(last_successful_time=run, completed_request=status.started_request)
 
@@ -171,7 +179,8 @@ def _start_run(
     run = min((each.run for each in existing.values() if request), default=timestamp(time))
     missing = sorted(claim for claim in observed.claims if claim not in existing and claim.volume not in busy)
 
-    # Those that an interrupted round has created are waiting for the rest of their set.
+    # Each member of a set is annotated with KEY/SIZE, and the driver waits until SIZE of them have arrived. Those that
+    # an interrupted round has created are already waiting, so they count towards their set.
     sets = {}
     for number, members in enumerate(_form_sets(claim for claim in (*existing, *missing) if claim.block)):
         if len(members) > 1:
@@ -259,14 +268,17 @@ def _plan_expiry(
     for volume, history in histories.items():
         surplus = retention.find_surplus(history, keep.get(volume, spec.keep))
         deleted = max(each.volume_deleted for each in history)
+        # The PVC exists, so any mark is outdated.
         if volume in observed.bound:
             mark.update({each.name: None for each in history if each.volume_deleted})
+        # The PVC is gone, and there is no mark yet, or only one from a wrong clock.
         elif not deleted or ages.is_future(deleted):
             mark.update({each.name: None for each in history if each.volume_deleted})
             mark[history[-1].name] = timestamp(ages.now)
         elif ages.has_reached(deleted, spec.keep_deleted_days):
             surplus = [*history]
         expired += surplus
+    # Whatever the spec says, a ready snapshot stays until it has the minimum age that the administrator has set.
     minimum = {each.name: observed.classes[each.class_name].minimum_days for each in expired if each.ready}
     young = {each.name for each in expired if each.ready and not ages.is_old_enough(each, minimum[each.name])}
     note = ""

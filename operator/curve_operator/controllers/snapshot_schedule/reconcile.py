@@ -6,6 +6,11 @@ repeated after a crash, or by a second operator.
 A round reconciles every schedule once: `plan` decides, and this module reads and writes. A sweep is a separate, slower
 pass for the snapshots that no schedule manages any more (see `abandoned`). A companion class is the VolumeSnapshotClass
 that a schedule uses for the PVCs of Curve's other CSI driver.
+
+Tenants create schedules and can change their VolumeSnapshots. Only administrators can change a VolumeSnapshotClass or a
+VolumeSnapshotContent (a *content*), the cluster-wide object that stands for a snapshot's data. With the policy Retain,
+a content outlives its VolumeSnapshot. A backup therefore expires in two steps: a round deletes the VolumeSnapshot and
+labels the content, and a sweep deletes the content with the data.
 """
 
 from __future__ import annotations
@@ -111,6 +116,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
             item.uid: sys.intern(item.metadata.labels.get(plan.LABEL_SCHEDULE, ""))
             async for item in kube.list(VolumeSnapshot)
         }
+    # The VolumeSnapshot CRDs are not installed.
     except NotFound:
         return
     specs = await _list_specs(kube)
@@ -124,6 +130,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     specs = await _list_specs(kube)
     selection.observed = replace(observed, keep_days={key: spec.keep_deleted_days for key, spec in specs.items()})
     classes: dict[str, plan.SnapshotClass] = {}
+    # For each class, these are the classes that a schedule which names it manages: itself and its companion.
     covered: dict[str, list[str]] = {}
     for name in selection.class_names:
         # The snapshots of a class that is missing or invalid are kept.
@@ -131,6 +138,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
             found, missing = await _get_classes(kube, name)
             classes[name] = _parse_class(found[name])
             covered[name] = [*found, missing]
+    # None leaves all snapshots of a schedule alone, because it is suspended or its classes are not known here.
     managed = {
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
@@ -257,7 +265,9 @@ async def _reconcile(
     changes += [
         partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired
     ]
-    # A namespace may be deleted right after a run or an edit, before a sweep has recorded how long its backups stay.
+    # A sweep copies `keepDeletedDays` to the contents, where it outlasts the schedule. But the namespace may be deleted
+    # right after an edit or a run, before the next sweep, so record it now on the newest backup of each PVC. After a
+    # run, that matters only if the default would keep the backup for too short a time.
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
     is_edited = resource.metadata.generation != before.observed_generation
     if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):

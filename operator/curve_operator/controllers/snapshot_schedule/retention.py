@@ -77,6 +77,8 @@ class Ages:
 
     def is_old_enough(self, snapshot: ScheduledSnapshot, days: int) -> bool:
         """Return whether a VolumeSnapshot has reached the minimum age of `days`."""
+        # The snapshot was taken before the clock jumped back, so its age counts from the jump. Otherwise it would not
+        # age until the clock had caught up.
         predates_jump = self.restarted and self.is_future(snapshot.run) and self.is_future(snapshot.created)
         return self.has_reached(self.restarted if predates_jump else snapshot.created, days)
 
@@ -118,6 +120,7 @@ def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[Schedu
     returned, and neither is a failed backup that may be uploading again.
     """
     ready = [each for each in history if each.ready]
+    # These are the snapshots after the last ready one. One with `taken` has begun to upload.
     newer = history[history.index(ready[-1]) + 1 :] if ready else history
     # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
     # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
