@@ -94,5 +94,6 @@ def _find_model_fields(module: str) -> Iterator[str]:
             yield from (f"config {model.__name__}.{field.alias or key}" for key, field in model.model_fields.items())
         elif issubclass(model, msgspec.Struct) and not model.__struct_config__.array_like:
             has_record_sample = f"{module}.{name}" in definitions()
-            if not has_record_sample:
+            is_defined_by_kubernetes = module.startswith("curve_kube.")
+            if not has_record_sample and not is_defined_by_kubernetes:
                 yield from (f"field {model.__name__}.{field.encode_name}" for field in msgspec.structs.fields(model))
