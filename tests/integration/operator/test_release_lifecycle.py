@@ -343,7 +343,9 @@ def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
     assert first.helm("rollback", "csi", "1") == ""
     assert first.helm("uninstall", "csi") == ""
     assert first.names("crds") == installed
+    first.kubectl("create", "deployment", "tenants-snapshot-controller", "--image=none", "--replicas=0")
     assert runs_controller(second), "the CRDs that the first release left have no controller"
+    first.kubectl("delete", "deployment", "tenants-snapshot-controller")
     assert second.helm("uninstall", "csi") == ""
 
     # A platform provides the CRDs, but not those for groups.

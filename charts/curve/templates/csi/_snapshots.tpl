@@ -26,7 +26,13 @@
 {{- $controller = true }}
 {{- range (lookup "apps/v1" "Deployment" "" "").items }}
 {{- if and (hasSuffix "snapshot-controller" .metadata.name) (include "curve.csi.isForeign" (dict "root" $ "found" .)) }}
-{{- $controller = false }}
+{{- /* Any tenant can give a Deployment that name, but only administrators can grant it rights in all namespaces. */}}
+{{- $account := printf "%s/%s" .metadata.namespace (.spec.template.spec.serviceAccountName | default "default") }}
+{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
+{{- range .subjects }}
+{{- if and (eq .kind "ServiceAccount") (eq (printf "%s/%s" .namespace .name) $account) }}{{ $controller = false }}{{ end }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
