@@ -13,7 +13,7 @@ from curve_kube import selectors
 from curve_kube.objects.core import Service
 from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
-from curve_operator import names
+from curve_operator import names, own_pods
 from curve_storage.cli.terminal import say
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
@@ -32,10 +32,10 @@ def open_dashboard(
     account = service_account or names.dashboard_viewer(cluster)
     token = read_own_token(kubectl) if own_token else create_token(kubectl, account)
     # The API server's service proxy is no alternative, because it removes the Authorization header.
-    service = names.dashboard_name(cluster)
+    pod = choose_pod(kubectl, cluster)
     remote = names.DASHBOARD_PORT
     try:
-        with processes.forward_port(kubectl.options, kubectl.namespace, service, local=port, remote=remote) as output:
+        with processes.forward_port(kubectl.options, kubectl.namespace, pod, local=port, remote=remote) as output:
             for line in output:
                 if address := re.match(rb"Forwarding from (127\.0\.0\.1:\d+)", line):
                     say("Open this link. Press Ctrl+C when you are done.", err=True)
@@ -54,6 +54,20 @@ def _find_cluster(kubectl: Kubectl) -> str:
             todo="Set the Helm value cluster.spec.dashboard.enabled=true, or read the cluster's status.notes",
         )
     return services[0].metadata.labels[names.LABEL_INSTANCE]
+
+
+def choose_pod(kubectl: Kubectl, cluster: str) -> str:
+    """Return the name of a running pod of the dashboard. Raises Unavailable if there is none.
+
+    Given the Service, kubectl would choose by labels alone, and could send the user's token to a static pod.
+    """
+    namespace = kubectl.namespace
+    labels = selectors.match_labels(names.labels(cluster, names.DASHBOARD))
+    pods = kubectl.call(lambda kube: own_pods.list_own(kube, namespace, labels))
+    running = [pod for pod in pods if pod.status.phase == "Running"]
+    if not running:
+        raise Unavailable(f"the namespace {namespace} has no running dashboard", todo="Read the cluster's status.notes")
+    return max(running, key=lambda pod: (pod.is_ready, not pod.is_deleting)).name
 
 
 def create_token(kubectl: Kubectl, account: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Literal
 
+import msgspec
 import yaml
 from rich.console import Group
 from rich.table import Table
@@ -31,6 +33,8 @@ _MIN_USABLE_BYTES = 16 << 30
 """The space that a node should have beyond what Curve leaves free on a shared disk."""
 _MAX_SYNC_SECONDS = 0.01
 _MAX_SKEW_SECONDS = 2.0
+_PLAIN_PATH = re.compile(r"(/\.?\w[\w.@+-]*)+", re.ASCII)
+"""A path that means nothing else in YAML or in a shell, and has no `..`."""
 
 Result = Literal["passed", "warning", "failed"]
 
@@ -123,11 +127,18 @@ def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> No
         before = time.time()
         clock = float(kubectl.execute(probe_pod.container_of(kubectl, name), ["date", "+%s.%N"]))
         after = time.time()
+        # Assume that the node read its clock midway through the call. The error is at most half of the call's duration.
+        measured = {
+            "addresses": [each.ip for each in pod.status.pod_ips],
+            "clock_offset": clock - (before + after) / 2,
+            "clock_error": (after - before) / 2,
+        }
+        return msgspec.convert(msgspec.convert(facts, dict) | measured, NodeFacts)
     except CurveError as error:
         return error
-    addresses = [each.ip for each in pod.status.pod_ips]
-    # Assume that the node read its clock midway through the call. The error is at most half of the call's duration.
-    return NodeFacts(addresses, clock - (before + after) / 2, (after - before) / 2, **facts)
+    # One node's answer must not hide the results of the others.
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        return CurveError(f"the node has sent an invalid answer: {error}", todo="Check the image and the node")
 
 
 def evaluate(survey: Survey) -> list[Check]:
@@ -160,7 +171,7 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
     yield check("kernel", bool(supports_fuse_resend(facts.kernel)), "warning", facts.kernel, remedy)
     directory = facts.kubelet_directory
     remedy = "Set csi.kubeletDir to the kubelet's --root-dir, which must be on a shared mount"
-    yield check("kubelet directory", bool(directory), "warning", directory or "unknown", remedy)
+    yield check("kubelet directory", bool(_PLAIN_PATH.fullmatch(directory)), "warning", directory or "unknown", remedy)
     if directory:
         remedy = f"Run `mount --make-rshared` for the mount that contains {directory} at every boot"
         yield check("mount propagation", facts.is_shared, "failed", "shared" if facts.is_shared else "private", remedy)
@@ -189,7 +200,8 @@ def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
     """Return the Helm values that the inspected nodes need: their kubelet directories and the data directory."""
     values: dict[str, Any] = {}
     found = Counter(each.kubelet_directory for each in survey.values() if isinstance(each, NodeFacts))
-    if kubelet := [path for path, _ in found.most_common() if path]:
+    # One node chooses this text, and the chart puts it into the privileged pods of all nodes.
+    if kubelet := [path for path, _ in found.most_common() if _PLAIN_PATH.fullmatch(path)]:
         values["csi"] = {"kubeletDir": kubelet[0], "otherKubeletDirs": kubelet[1:]}
     if directory != DATA_DIRECTORY:
         values["cluster"] = {"spec": {"dataDir": directory}}

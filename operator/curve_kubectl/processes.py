@@ -132,12 +132,10 @@ def execute_interactively(
 
 
 @contextmanager
-def forward_port(
-    options: Sequence[str], namespace: str, service: str, *, local: int, remote: int
-) -> Iterator[IO[bytes]]:
-    """Forward a local port, or a free one for 0, to a Service. Yield the output of kubectl, which ends with it."""
+def forward_port(options: Sequence[str], namespace: str, pod: str, *, local: int, remote: int) -> Iterator[IO[bytes]]:
+    """Forward a local port, or a free one for 0, to a pod. Yield the output of kubectl, which ends with it."""
     ports = f"{local or ''}:{remote}"
-    arguments = ["port-forward", f"--namespace={_name(namespace)}", "--", f"service/{_name(service)}", ports]
+    arguments = ["port-forward", f"--namespace={_name(namespace)}", "--", f"pod/{_name(pod)}", ports]
     with (
         _start(options, arguments, stdin=None, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process,
         relay(process.stderr, sys.stderr),

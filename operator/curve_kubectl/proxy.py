@@ -80,7 +80,8 @@ class ProxyConnection:
             # With HTTP/1.0, the response is not chunked and ends with the connection.
             await socket.send_bytes(bytes([_DATA_CHANNEL]) + b"GET /metrics HTTP/1.0\r\n\r\n")
             async for message in socket:
-                if message.type == aiohttp.WSMsgType.BINARY:
+                # The pod's node writes these messages, and may send empty ones or invent channels.
+                if message.type == aiohttp.WSMsgType.BINARY and message.data and message.data[0] in channels:
                     channels[message.data[0]] += message.data[1:]
                     received = time.time()
         # Each channel begins with two bytes for the port number.

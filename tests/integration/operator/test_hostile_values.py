@@ -392,7 +392,8 @@ def check_connections(trace: list[str], directory: Path, port: int) -> None:
 
 
 def check_files(trace: list[str], directory: Path) -> None:
-    accesses = [line for line in trace if not re.match(r"\d+ +(execve|connect|sendto|<)", line)]
+    # strace writes `???` for a thread that was killed before its call could be read, and so before that call ran.
+    accesses = [line for line in trace if not re.match(r"\d+ +(execve|connect|sendto|<|\?\?\?)", line)]
     assert not [line for line in accesses if MARK in line]
     changed = {line.split('"')[1] for line in accesses if "O_RDONLY" not in line}
     own = rf"{re.escape(str(directory))}/(tmp|home/\.kube)(/.*)?|\.\./output/.*|/dev/null|api"
@@ -436,6 +437,7 @@ def test_hostile_text_stays_data_in_every_command(
                 add_hostile_objects(cluster, name, value)
             controller = {names.LABEL_NAME: "curve-csi", names.LABEL_COMPONENT: "controller"}
             add_own_pod(cluster, "controller", controller, "text", TEXT)
+            add_own_pod(cluster, "dashboard", names.labels("curve", names.DASHBOARD), "text", TEXT)
             add_interrupted_migration(cluster)
             with controllers(cluster):
                 outputs = run_traced(directory, plane.kubeconfig, lines)

@@ -12,7 +12,7 @@ import pytest
 
 from curve_kube.objects.meta import MIRROR_POD
 from curve_kube.objects.pods import Pod
-from curve_kubectl import probe_pod
+from curve_kubectl import dashboard, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_operator import names, own_pods
 from curve_storage.errors import Unavailable
@@ -73,10 +73,12 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory, chart: list[Manifest]) 
         )
         assert not publish(plane, SYSTEM, CONTROLLER, name="a-controller")
         assert not publish(plane, SYSTEM, names.labels("curve", "mds"), name="an-mds")
-        pod = run(plane, "get", "pod/a-controller", "-n", SYSTEM)
-        container = {"name": "driver", "ready": True, "restartCount": 0, "image": "", "imageID": ""}
-        pod["status"] |= {"phase": "Running", "containerStatuses": [container | {"state": {"running": {}}}]}
-        assert not replace_as_kubelet(plane, pod, "/status")
+        assert not publish(plane, SYSTEM, names.labels("other", names.DASHBOARD), name="a-dashboard")
+        for name in ("a-controller", "a-dashboard"):
+            pod = run(plane, "get", f"pod/{name}", "-n", SYSTEM)
+            container = {"name": "driver", "ready": True, "restartCount": 0, "image": "", "imageID": ""}
+            pod["status"] |= {"phase": "Running", "containerStatuses": [container | {"state": {"running": {}}}]}
+            assert not replace_as_kubelet(plane, pod, "/status")
         wanted = ("curve-static-pods", "curve-csi-controller")
         kinds = ("ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding", "Deployment")
         plane.apply(*(each for each in chart if each["kind"] in kinds and each["metadata"]["name"].startswith(wanted)))
@@ -160,6 +162,8 @@ def test_plugin_ignores_a_static_pod_that_is_older_than_the_policy(kubectl: Kube
     assert not kubectl.list_driver_pods()
     with pytest.raises(Unavailable, match="no running CSI controller"):
         kubectl.choose_container(kubectl.list(Pod))
+    with pytest.raises(Unavailable, match="no running dashboard"):
+        dashboard.choose_pod(kubectl, "other")
 
 
 def test_operator_ignores_a_static_pod_that_is_older_than_the_policy(kubectl: Kubectl) -> None:

@@ -41,7 +41,9 @@ KUBECONFIG = {
     "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}],
     "users": [{"name": "u", "user": {"token": "own"}}],
 }
-SERVICES = {"items": [{"metadata": {"labels": {"app.kubernetes.io/instance": "curve"}}}]}
+METADATA = {"name": "dashboard", "namespace": "a", "labels": {"app.kubernetes.io/instance": "curve"}}
+SERVICES = {"items": [{"metadata": METADATA, "status": {"phase": "Running"}}]}
+"""The answer to every request, which also serves as the list of the dashboard's pods."""
 PROXY = f"""
 import http.server, socketserver, sys
 class Services(http.server.BaseHTTPRequestHandler):

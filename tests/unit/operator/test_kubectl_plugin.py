@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import typer
+from aiohttp import web
 from rich.console import Console
 
 from curve_kube.objects.custom import CurveCluster
@@ -21,6 +22,7 @@ from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
+from curve_kubectl.proxy import ProxyConnection
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory
 from curve_storage.cli.main import app as curve
@@ -185,6 +187,49 @@ def test_values_name_every_kubelet_directory_and_unchecked_node_is_critical() ->
     assert [(each.subject, each.severity) for each in preflight.to_findings(preflight.evaluate(survey))] == [
         ("node/d", "critical")
     ]
+
+
+@pytest.mark.parametrize(
+    "path", ["/x}\r        command: [evil]\r        x:\r        - {a: b", "/x, subPath: y", "/a/../b"]
+)
+def test_node_cannot_put_more_than_a_path_into_the_values(path: str) -> None:
+    survey: preflight.Survey = {"a": dataclasses.replace(GOOD, kubelet_directory=path), "b": GOOD, "c": GOOD}
+    values = preflight.suggest_values(survey, preflight.DATA_DIRECTORY)
+    assert values == {"csi": {"kubeletDir": "/var/lib/kubelet", "otherKubeletDirs": []}}
+    assert [(each.node, each.name) for each in preflight.evaluate(survey) if each.remedy] == [
+        ("a", "kubelet directory")
+    ]
+
+
+@pytest.mark.parametrize("answer", ["", "[]", "{}", json.dumps(dataclasses.asdict(GOOD) | {"free_bytes": "many"})])
+def test_invalid_answer_fails_only_its_node(answer: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    kubectl = Kubectl(namespace="a")
+    monkeypatch.setattr(kubectl, "require", lambda *_: from_manifest(Pod, {"status": {"phase": "Running"}}))
+    monkeypatch.setattr(kubectl, "execute", lambda _, command, **__: "0" if command[0] == "date" else answer)
+    result = preflight._inspect(kubectl, "probe", preflight.DATA_DIRECTORY, 0)
+    assert isinstance(result, CurveError) and "invalid answer" in result.what
+
+
+async def test_scrape_ignores_messages_on_no_known_channel(tmp_path_factory: pytest.TempPathFactory) -> None:
+    async def forward(request: web.BaseRequest) -> web.WebSocketResponse:
+        socket = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
+        await socket.prepare(request)
+        await socket.receive()
+        for message in (b"", b"\x07", b"\x00..HTTP/1.0 200 OK\r\n\r\nup 1"):
+            await socket.send_bytes(message)
+        await socket.close()
+        return socket
+
+    path = str(tmp_path_factory.mktemp("proxy") / "api")
+    runner = web.ServerRunner(web.Server(forward))
+    await runner.setup()
+    try:
+        await web.UnixSite(runner, path).start()
+        async with ProxyConnection(path) as connection:
+            text, _ = await connection.scrape("a", "pod", 9100)
+    finally:
+        await runner.cleanup()
+    assert text == "up 1"
 
 
 def test_benchmark_runs_with_only_the_standard_library(tmp_path: Path) -> None:
