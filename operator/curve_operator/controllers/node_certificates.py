@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.access import CertificateSigningRequest
-from curve_kube.objects.core import Secret
+from curve_kube.objects.core import Node, Secret
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
@@ -27,6 +27,7 @@ from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.api.cluster_spec import Credentials
 from curve_operator.controllers.cluster.secrets import parse_authority
+from curve_operator.model.replacement import has_compromised_taint
 from curve_operator.pki import authority as tls
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import HANG_AFTER_SECONDS, note_progress, repeat
@@ -129,10 +130,13 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
     pod = await kube.get(Pod, pod_name, signer.namespace)
     authority = await _authority(kube, signer)
     compromised = await _compromised_nodes(kube, signer)
+    host = await kube.get(Node, pod.spec.node_name) if pod is not None and pod.spec.node_name else None
     try:
         node = node_of(pod, uid)
         if node in compromised:
             raise PermissionDenied(f"node {node} is listed in spec.credentials.compromisedNodes of the cluster")
+        if host is not None and has_compromised_taint(host.spec.taints):
+            raise PermissionDenied(f"node {node} has the taint {names.TAINT_COMPROMISED}")
         certificate = certify(request, node, authority, now)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from curve_kube.objects.core import Secret
+from curve_kube.objects.core import Secret, Taint
 from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_storage.telemetry.credentials import CredentialReport
@@ -63,6 +63,14 @@ def stored_replacement(secret: Secret | None) -> Replacement:
         return Replacement(request, Phase(phase))
     except ValueError:
         return Replacement(request, Phase.ISOLATING)
+
+
+def has_compromised_taint(taints: Sequence[Taint]) -> bool:
+    """Return whether an administrator has isolated a node as compromised.
+
+    Unlike an entry in `spec.credentials`, the taint survives a rollback of the release and a restore of the resource.
+    """
+    return any(taint.key == names.TAINT_COMPROMISED and taint.effect == "NoExecute" for taint in taints)
 
 
 @dataclass(frozen=True)

@@ -178,8 +178,19 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
         site.plane.apply({"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec})
         with pytest.raises(PermissionDenied, match="compromisedNodes"):
             await asyncio.wait_for(site.plugin(second, "n1").renew_if_needed(), 60)
+
+        # A rollback of the release drops the list, but not the taint, which the node plugin tolerates.
+        tainted = {"taints": [{"key": names.TAINT_COMPROMISED, "effect": "NoExecute"}]}
+        del spec["credentials"]
+        site.plane.apply(
+            {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "spec": tainted},
+            {"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec},
+        )
+        with pytest.raises(PermissionDenied, match="has the taint"):
+            await asyncio.wait_for(site.plugin(second, "n1").renew_if_needed(), 60)
     finally:
         serving.cancel()
+        site.plane.kubectl("delete", "node", "n1", "--ignore-not-found")
 
     nowhere = KubeClient(DirectConnection(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True))
     # A restarted plugin with a valid certificate does not need the API server.

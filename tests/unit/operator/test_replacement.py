@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 
 from curve_csi.kube.node_certificate import is_renewal_due
-from curve_kube.objects.core import Secret
+from curve_kube.objects.core import Secret, Taint
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
 from curve_operator import names
@@ -146,6 +146,14 @@ async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate
     leak.world.nodes[0] = replace(leak.world.nodes[0], ready=False)
     condition = await leak.reconcile(15)
     assert condition is not None and condition.ok and "not ready: n0" in condition.message
+
+
+async def test_tainted_node_cannot_block_a_replacement_after_a_rollback_has_dropped_the_list(leak: Leak) -> None:
+    leak.renews = False
+    taint = Taint(key=names.TAINT_COMPROMISED, effect="NoExecute")
+    leak.world.nodes[0] = replace(leak.world.nodes[0], taints=(taint,))
+    leak.request(generation=1)
+    assert await leak.phase_after(25) == "Replaced"
 
 
 async def test_secrets_wait_for_one_that_cannot_be_written(leak: Leak) -> None:

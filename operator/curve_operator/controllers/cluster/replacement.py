@@ -21,7 +21,13 @@ from curve_operator.model.actions import (
     StoreKeyring,
 )
 from curve_operator.model.observed import ObservedCluster, component_of, named_port
-from curve_operator.model.replacement import NEVER_REQUESTED, Phase, Replacement, stored_replacement
+from curve_operator.model.replacement import (
+    NEVER_REQUESTED,
+    Phase,
+    Replacement,
+    has_compromised_taint,
+    stored_replacement,
+)
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_storage.telemetry.credentials import CredentialReport, digest
@@ -78,7 +84,9 @@ def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod)
     for the report, and no I/O depends on it. A static pod cannot mount a Secret, so its labels achieve nothing.
     """
     node = observed.nodes_by_name.get(pod.spec.node_name)
-    if node is None or not node.ready or node.name in settings.credentials.compromised_nodes:
+    if node is None or not node.ready:
+        return False
+    if node.name in settings.credentials.compromised_nodes or has_compromised_taint(node.taints):
         return False
     if pod.metadata.labels.get(names.LABEL_NAME) not in _REPORTING_APPLICATIONS or not named_port(pod, "http"):
         return False
@@ -127,9 +135,7 @@ def _find_exposure(settings: ClusterSettings, observed: ObservedCluster) -> str:
     """
     for name in sorted(settings.credentials.compromised_nodes):
         node = observed.nodes_by_name.get(name)
-        if node is not None and not any(
-            taint.key == names.TAINT_COMPROMISED and taint.effect == "NoExecute" for taint in node.taints
-        ):
+        if node is not None and not has_compromised_taint(node.taints):
             return (
                 f"node {name} to be isolated: run `kubectl taint node {shell_word(name)} "
                 f"{names.TAINT_COMPROMISED}:NoExecute`"
