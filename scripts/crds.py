@@ -154,7 +154,8 @@ def _cluster() -> Schema:
 
 
 def _csi() -> Schema:
-    directory = _matching("/.*[^/]")
+    # The templates put these paths into YAML without quotes.
+    directory = _matching("(/[A-Za-z0-9_.@+-]+)+")
     strategy = _closed(type=_one_of("RollingUpdate", "OnDelete"), rollingUpdate=OBJECT)
     return _switch(
         drivers=_closed(block=BOOLEAN, fs=BOOLEAN),

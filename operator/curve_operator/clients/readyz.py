@@ -40,7 +40,9 @@ async def fetch_readiness_errors(pods: Sequence[Pod], port: int) -> dict[str, st
 
 async def _query_readyz(session: aiohttp.ClientSession, address: str, port: int) -> str:
     try:
-        async with session.get(f"http://{join_address(address, port)}/readyz") as response:
+        # A kubelet chooses the address of its pods, so a redirect could lead the operator anywhere.
+        url = f"http://{join_address(address, port)}/readyz"
+        async with session.get(url, allow_redirects=False) as response:
             if response.status != 503:
                 return ""
             text = (await response.content.read(4 * MAX_REASON_LENGTH)).decode(errors="replace").strip()

@@ -61,6 +61,7 @@ def test_default_values_match_chart_schema() -> None:
         {"cluster": {"spec": {"storage": {"pools": [{"name": "default", "replicas": "three"}]}}}},
         {"cluster": {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}},
         {"csi": {"kubeletDir": "relative"}},
+        {"csi": {"kubeletDir": "/var/lib/kubelet}, hostPID: true"}},
         {"csi": {"keeper": {"updateStrategy": {"type": "RollingUpdate"}}}},
         {"csi": {"csiDriver": {"fsGroupPolicy": "Always"}}},
     ],
