@@ -312,7 +312,7 @@ class _Request:
     def _check_task_limit(self) -> None:
         tasks = self._manager.context.table.tasks.values()
         if sum(self._user in (task.source.owner, task.target.owner) for task in tasks) >= MAX_TASKS_PER_USER:
-            raise _Refusal(Code.TOO_MANY_TASKS, "the user has too many recent tasks. Clean them, and retry later")
+            raise _Refusal(Code.TOO_MANY_TASKS, "the user has too many recent tasks. Retry when they have expired")
 
     async def _get_volume(self, parameter: str) -> mds_pb2.Volume:
         volume = await self._manager.context.get_volume(mds_pb2.VolumeRef(path=self._require(parameter)))
