@@ -70,7 +70,9 @@ AREAS = {
         simulation="consensus_simulation external_payloads hanging_disks log_* mds_election",
         integration="consensus coordination",
     ),
-    "core": Area(unit="aio compiled proto rpc system test_clock.py test_errors.py wire", simulation="background_loops"),
+    "core": Area(
+        unit="aio compiled proto rpc system test_clock.py test_errors.py untrusted wire", simulation="background_loops"
+    ),
     "csi": Area(
         unit="csi kube",
         simulation="csi_* snapshot_sets",
