@@ -6,7 +6,8 @@ guard does not define go to the wrapped service unchanged.
 
 The guard decides nothing itself. It follows the status of the CurveReplications, which has an `entry` for each PVC:
 `entry.volume` is the replicated block volume, or `entry.backup` the backup of a shared one. A *drill* tests a failover
-by giving copies of that data to the PVCs of another namespace.
+by giving copies of that data to the PVCs of another namespace. A drill has entries of its own, whose volumes are clones
+that have been made already.
 """
 
 from __future__ import annotations
@@ -114,12 +115,15 @@ class BlockGuard(Guard):
             volume = await self._backend.get(entry.volume)
             if wanted.encrypted and not volume.encrypted:
                 raise _refusal("its StorageClass requires encryption, but the primary's volume is not encrypted")
+            # Two PersistentVolumes must not share a volume. One with the request's name is this PVC's own.
             other = await resources.find_persistent_volume(self._kube, entry.volume, volume.labels)
             if other and other.name != request.name:
                 raise _refusal(f"the volume still has the PersistentVolume {other.name}")
             await self._adopt(request, wanted, volume, is_drill=is_drill)
         reply = await self._inner.ControllerGetVolume(csi.ControllerGetVolumeRequest(volume_id=entry.volume), None)
         result: csi.Volume = reply.volume
+        # Describe the volume as the block driver's CreateVolume would. COPIED makes the node mount the file system that
+        # the volume has, whichever type the StorageClass names.
         result.volume_context.update({**wanted.context(), parameters.COPIED: "true"})
         if volume.encrypted:
             result.volume_context[parameters.ENCRYPTED] = "true"
@@ -166,6 +170,7 @@ class BlockGuard(Guard):
         return await self._inner.DeleteVolume(request, context)
 
     async def ControllerExpandVolume(self, request: csi.ControllerExpandVolumeRequest, context: Any) -> Any:
+        # A standby's volume gets its size from the primary. Once it has grown, the request can succeed.
         name = await self._find_standby(request.volume_id)
         if name and (await self._backend.get(request.volume_id)).size < request.capacity_range.required_bytes:
             raise Unavailable(
@@ -175,8 +180,8 @@ class BlockGuard(Guard):
         return await self._inner.ControllerExpandVolume(request, context)
 
     async def ControllerPublishVolume(self, request: csi.ControllerPublishVolumeRequest, context: Any) -> Any:
-        # The MDS refuses to attach a standby's volume, which is only explained below. That protection ends when the
-        # volume leaves the replication, although its PVC may have waiting pods, which would start on outdated data.
+        # If the other site has deleted or replaced a PVC, its old volume is kept here but is no longer replicated. The
+        # MDS would attach it, and the pods that wait for this site's PVC would start on outdated data.
         outdated = claims.list_outdated_volumes(await self._list_replications())
         if outdated and (await self._backend.get(request.volume_id)).path in outdated:
             raise FailedPrecondition(
@@ -186,6 +191,7 @@ class BlockGuard(Guard):
         try:
             return await self._inner.ControllerPublishVolume(request, context)
         except FailedPrecondition as error:
+            # The MDS itself refuses to attach a standby's volume. This only gives that error a better explanation.
             if name := await self._find_standby(request.volume_id):
                 raise FailedPrecondition(
                     f"cannot attach the volume: {NOT_PRIMARY} {name}",

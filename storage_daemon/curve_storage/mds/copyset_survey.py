@@ -6,6 +6,10 @@ the MDS can serve requests in between.
 A *view* is the schedulers' picture of the cluster at one moment (`view.model`), in which a copyset is called a *group*.
 Only the *suspects* are examined, a superset of the unhealthy copysets that is cheap to find. A copyset is *available*
 if it has a leader and a quorum. One in a local pool has a single replica, and is reported with its pool instead.
+
+A replica is *lost* if it is missing or corrupt, *behind* if its leader reports that it stores no new entries, and
+*halted* if it waits for an upgrade of its server. A halted one also lags, but for a known cause. The *schedulers*
+rebuild lost replicas (`recover`), add missing members (`replica_count`) and move replicas (`copyset_balance`).
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ class CopysetSurvey:
         behind: The lagging replicas of each online chunkserver, except lost and halted ones.
         stuck_drains: The replicas of each draining chunkserver that no other can take.
         pending: How many copysets wait for each scheduler, by its name.
-        healthy_replicas: How many replicas are online, intact and up to date. It omits most healthy copysets.
+        healthy_replicas: How many replicas are online, intact and up to date, for each suspect.
         rebuild_bytes: An estimate of the bytes still to be copied. A replica counts in full until its copy is complete.
     """
 
@@ -110,6 +114,7 @@ class CopysetSurveyor:
                 survey.not_healthy += not monitor.is_healthy(record, now, tables.pools[record.pool].replicas)
             # The records may be inconsistent with each other during a restore.
             if not self._is_restoring():
+                # This view plans no steps, so `per_node`, the limit on concurrent copies to a disk, does not matter.
                 view = build_view(tables, monitor, context.operations.steps(), now=now, per_node=1, suspects=keys)
                 _add_scheduling(survey, view)
                 for group in view.suspect_groups():
@@ -160,7 +165,9 @@ def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView,
         if member in view.nodes and view.nodes[member].online:
             survey.behind[member].append(group.key)
     current = (each for each in view.alive(group) if each not in behind and each not in halted)
+    # A chunkserver whose disk has failed can still be online.
     survey.healthy_replicas[group.key] = sum(not view.nodes[each].failed for each in current)
+    # A local copyset that has lost its only replica has nothing to copy from.
     if context.is_lost_local(group.key):
         return
     # Every replica that is lost, offline or being drained must be copied. The largest intact one gives the size.

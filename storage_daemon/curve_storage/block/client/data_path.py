@@ -1,12 +1,16 @@
 """Send a volume's chunk requests to the chunkservers.
 
-A retried mutation keeps its sequence number, so it is applied only once, however often it arrives.
+A *mutation* is a write or a discard. It carries these numbers:
 
-A mutation also carries `sn`, the volume's *snapshot* sequence number, which rises with each snapshot. Copysets take a
-snapshot at slightly different times. One that has taken it rejects a write with the old `sn` (OldSequence), and all
-attempts from then on carry the new one. A copyset that sees the new number early takes the snapshot before it applies
-the write. A write that follows one which is not in a snapshot is therefore not in it either, which makes the snapshot
-consistent across copysets.
+- The session's `epoch` and `generation` identify the writer, so that a copyset can reject one that has been fenced. The
+  generation rises each time that the session is reopened at the MDS.
+- `seq` numbers the mutations that are sent to one copyset. A retry keeps it, so the mutation is applied only once.
+- `sn` is the volume's snapshot sequence number, which rises with each snapshot.
+
+Copysets take a snapshot at slightly different times, and `sn` keeps it consistent across them. Suppose that copyset A
+has taken it and B has not. A rejects a write with the old `sn` (OldSequence), and from then on the client sends the new
+one to all copysets. When B sees that, it takes the snapshot before it applies the write. So if a write to A is not in
+the snapshot, no write that follows it is in the snapshot either.
 """
 
 from __future__ import annotations
@@ -60,7 +64,8 @@ class DataPath:
             ChunkNotExist: The chunk was never written, so the range consists of zeros.
             CurveError: Corruption, or another error that `classify_error` does not retry.
         """
-        # The error to raise if the blocks are still not restored after one wait.
+        # A volume can be used while it is being restored, and reading blocks that have not arrived raises NotRestored.
+        # `damage` is the error to raise if the blocks are still not restored after one wait.
         damage: CurveError | None = None
         while True:
             try:
@@ -113,7 +118,8 @@ class DataPath:
             sn = low = 0
             if sequence is not None:
                 if failed is not None:
-                    # The number changes only after a rejection for lack of space, if no attempt can have been applied.
+                    # A mutation that was rejected for lack of space gets a new number, unless an earlier attempt may
+                    # have been applied. It can wait for long, and its old number would keep `low` from advancing.
                     attempts = attempts or RetryNumbering(sequence, seq)
                     seq = attempts.next_after(failed)
                     if isinstance(failed, OldSequence):

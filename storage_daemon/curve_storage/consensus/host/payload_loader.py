@@ -1,7 +1,8 @@
 """Load external payloads (see `consensus.payloads`) for followers that need entries which are no longer in memory.
 
-For a large write, the WAL may hold only a reference to the data, which went straight to its final place. A follower
-needs the data itself, so the leader must read it back before it sends such an entry from the WAL.
+A replica may write the data of a large write straight to its final place, the unwritten blocks of a chunk file. It does
+so when it appends the entry, before that is committed, and its WAL then holds only a reference. A follower needs the
+data itself, so the leader must read it back before it sends such an entry from the WAL.
 
 The event loop does not wait for these reads. The appends to the follower queue up behind them, in order, and Raft's
 flow control limits how many there are. Heartbeats pass the queue, so a slow read does not cost the leader its quorum.
@@ -129,10 +130,14 @@ class PayloadLoader:
         `missing_parts` is a bit mask. The loss is harmless in two cases:
 
         - The entry has been applied. It is then committed, so another member has it too.
-        - Later entries in the log overwrite or delete all missing parts, which explains why they are gone.
+        - Later entries in the log overwrite or delete all missing parts. An entry destroys a payload only when it is
+          applied, so they were applied before a restart, which has set the applied index back to the checkpoint. They
+          are therefore committed and cannot be truncated, although the leader does not know that yet.
 
-        Otherwise this may be the only copy, and the leader must not commit a write that nobody can read. After a
-        restart, that applies to every entry after the checkpoint, because the leader does not know which are committed.
+        The second case cannot be told from disk damage to parts that an uncommitted entry happens to overwrite. If that
+        entry is truncated, the parts stay bad on the follower, which never serves wrong data for them.
+
+        In any other case this may be the only copy, and the leader must not commit a write that nobody can read.
         """
         # Scan the rest of the log, 1 MiB at a time, and clear the bit of each part that a later entry accounts for.
         next_index = entry.index + 1

@@ -3,7 +3,10 @@
 A dump has the keys and values of the metaservers, but not the objects with the contents of files. The partitions are
 exported one after another, beginning with partition 0, so each is consistent in itself, but later ones are newer.
 Partition 0 has the list of snapshots and the *referrals*, the entries of the root directory that lead to quota
-directories in other partitions. An import therefore repairs both.
+directories in other partitions. Both can lack what was created during the dump, so an import adds the missing referrals
+(`import_partitions`) and removes the unlisted snapshots (`abandon_unlisted_snapshots`).
+
+Files refer to their objects through *slices*, the records of written ranges. Each slice has the ID of its object store.
 
 An import loads the dump into a temporary database and checks it before it creates anything. It then copies the objects
 into the new file system's only store, and finally sends the metadata.
@@ -186,6 +189,7 @@ def read(path: Path, kv_store: KvStore) -> list[Partition]:
         found = [Partition(kv_store, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in sorted(prefixes)]
     except msgspec.DecodeError as error:
         raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
+    # A deleted partition leaves its state behind, marked as dropped.
     found = [each for each in found if not each.state.dropped]
     # The partitions must belong to one file system, and be numbered from 0 without gaps.
     if len({each.filesystem for each in found}) != 1 or found[-1].number != len(found) - 1:
@@ -254,6 +258,7 @@ async def restore(
 
 async def import_partitions(metadata: RemoteMetadataClient, name: str, partitions: list[Partition]) -> None:
     """Fill the unformatted partitions of the file system `name`. Raises AlreadyExists or another CurveError."""
+    # A partition accepts the pages of only one attempt, so two concurrent imports cannot mix their data.
     attempt = secrets.randbits(63)
     now = int(metadata.clock.wall() * 1e9)
     for partition in partitions:
@@ -264,7 +269,9 @@ async def import_partitions(metadata: RemoteMetadataClient, name: str, partition
                     "another client is creating a file system with this name", where=name, todo="Choose another name"
                 )
     # Partition 0 was dumped first, so it lacks the referrals of quota directories that were created during the dump.
-    # If one of those has reused a name, the older directory keeps the name.
+    # `assign_name` adds them. It fails if a directory was deleted after its partition had been dumped, and a new one in
+    # a later partition took its name. The dump then has both. The older keeps the name, and the newer is moved to the
+    # trash, from which it can be restored.
     for each in await quotas.list_directories(metadata):
         if not await referrals.assign_name(metadata, each.name, each.ino):
             await metadata.execute(each.ino, DeleteQuotaDirectory(each.ino, now, True, each.restores))
@@ -278,7 +285,8 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
     for partition in partitions[1:]:
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
             for snapshot_id in {keys.first_number(key) for key, _ in consistency.iter_pairs(partition, kind)} - named:
-                # Partition 0 does not list this snapshot. An unnamed record that no session holds gets it removed.
+                # Partition 0 does not list this snapshot. Record it there as an unnamed one, which is kept only while a
+                # maintenance worker takes or reads it. The record lists no worker, so the snapshot will be removed.
                 record = encode(Snapshot(snapshot_id, "", b"", 0, numbers))
                 kv_store.write({first.prefix + keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id): record})
 

@@ -9,6 +9,10 @@ that no slice claims are counted as unnamed.
 
 A *slice* is a written range of a file, whose data is in objects. Each store also has a *marker* object that names its
 file system. `repair_marker`, which recreates a missing one, is the only function here that writes to a store.
+
+A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. It records the store to
+which it was written, and the store table *resolves* that ID to the one that has the objects now, after any drains. A
+*referral* is an entry of the root directory, in partition 0, that leads to a quota directory in another partition.
 """
 
 from __future__ import annotations
@@ -104,6 +108,7 @@ async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, 
         report = await check.run()
     for store_id in unmarked:
         report.problems += 1
+        # The version is 0 if the file system has only ever had one store.
         where = f" from store {store_id}" if stores.table.version else ""
         what = f"the marker object `{MARKER_NAME}` is missing{where}; run `curve fs repair-marker {shell_word(name)}`"
         report.findings.insert(0, Finding(ROOT_INO, "/", what))
@@ -198,6 +203,7 @@ class FilesystemCheck:
 
     async def _list_objects(self, store_id: int) -> None:
         async for page in list_pages(self._stores.client(store_id)):
+            # Neither the marker nor the objects that mark mounts as released belong to a slice.
             sizes = {name: size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)}
             self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
             # Every object counts as unnamed until a slice claims it.
@@ -309,7 +315,8 @@ async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: 
     """
     if not partition_ino >> INO_BITS:
         return []
-    # A directory that exists both before and after the referrals are read must have had one all the time.
+    # A directory that exists both before and after the referrals are read must have had one all the time, unless
+    # it was in the trash in between. Restoring it from there increments `restores`.
     before = {(each.ino, each.restores) for each in await quotas.list_partition(metadata, partition_ino)}
     referred = await referrals.list_names(metadata, partition_ino)
     return [

@@ -7,7 +7,12 @@ The metaserver does not queue lock requests, so a blocking request polls until t
 
 *Staged* writes are still only on the node's disk, and a *journal* has changes that this mount has applied locally but
 not sent yet. Every request goes through `LockDelegations`, which sends it to the metaserver unless the mount holds a
-*delegation*, the temporary right to grant the file's locks by itself.
+*delegation*, the temporary right to grant the file's locks by itself. If another mount holds it, a request with `wait`
+gives that mount a short time to return it. Without `wait`, the file counts as locked at once, which suits a caller that
+polls anyway.
+
+The *owner* of a lock is the kernel's ID for a process or an open file description, and a *handle* identifies the
+latter. A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
 """
 
 from __future__ import annotations
@@ -68,7 +73,7 @@ class LockManager:
         self._polls_by_quota_dir = FairQueue()
 
     async def find_conflict(self, ino: int, requested: FileLock, wait: bool = True) -> FileLock | None:
-        """Return a lock that conflicts with the requested one, or None. See `LockDelegations` for `wait`."""
+        """Return a lock that conflicts with the requested one, or None."""
         with self._filesystem.using(ino) as file:
             # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
             async with file.releasing:
@@ -76,7 +81,7 @@ class LockManager:
         return await self._delegations.find_conflict(ino, requested, wait=wait)
 
     async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True) -> None:
-        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it. See `LockDelegations` for `wait`."""
+        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it."""
         # Record the owner first, so that closing the file releases the lock even if this process crashes meanwhile.
         await self._record_owner(ino, handle, lock)
         if not lock.exclusive:
@@ -184,7 +189,7 @@ class LockManager:
         owners = list(self._handles.by_inode[ino][handle])
         last = len(self._handles.by_inode[ino]) == 1
         # The last close is reported even without owners. It ends a delegation, and lets the mount write to the file
-        # again if one of its locks was revoked.
+        # again if it lost a lock to another mount while its session had expired.
         if owners or last:
             await self._delegations.execute(CloseLocks(ino, owners, last))
 

@@ -45,7 +45,10 @@ INLINE_LIMIT: Final = 16 * KiB
 Data that ends at or before this file offset stays inline. Compaction moves other inline data to the object store.
 """
 OBJECT_COUNTER_BITS: Final = 36
-"""The low bits of `SliceObjects.number` are a counter. The bits above them are the generation of the writer."""
+"""The low bits of `SliceObjects.number` are a counter. The bits above them are the generation of the writer.
+
+A mount's generation rises with each restart of its data process, so a new process never reuses an object's name.
+"""
 MAX_JOURNALED_DATA: Final = 256 * KiB
 """The most bytes of object data that one command may contain. See `fs.client.write_behind.small_files`."""
 TOLERATED_HIDDEN_PERCENT: Final = 4
@@ -115,7 +118,8 @@ def overlap(ranges: Ranges, start: int = 0, end: int = MAX_INT64) -> int:
 def is_valid_preallocation(ranges: Ranges) -> bool:
     """Return whether a file's preallocated ranges are sorted, separate, nonempty and within the maximum number.
 
-    One place within that maximum is always kept for a range that starts at offset 0.
+    One place within that maximum is always kept for a range that starts at offset 0. A file that has run out of ranges
+    can then still preallocate anywhere, by extending the preceding range or, if there is none, by starting at 0.
     """
     bounds = [bound for each in ranges for bound in each]
     return sum(low > 0 for low, _ in ranges) < MAX_PREALLOCATED_RANGES and bounds == sorted(set(bounds))
@@ -177,7 +181,8 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
         This can be too low, by at most `live` bytes. If a file has truncated or overwritten only a part of a slice that
         it shares with a snapshot, it still refers to the whole slice. Such parts count only as far as the shared bytes
-        exceed the live ones.
+        exceed the live ones. If a file of 10 MiB is truncated to 4 MiB after a snapshot, `held` is 0, `shared` is
+        10 MiB and `live` is 4 MiB, so the snapshot counts as keeping 6 MiB.
         """
         return self.held + max(0, self.shared - self.live) + self.snapshot_metadata
 
@@ -521,7 +526,9 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     def has_too_much_deleted(self, exempt_bytes: int = 0) -> bool:
         """Return whether the deleted inodes, less `exempt_bytes`, exceed the quota by more than a fixed allowance.
 
-        The directory then cannot grow until they have been collected.
+        The directory then cannot grow until they have been collected. Deleted files are outside the quota, so it could
+        otherwise fill the store by writing and deleting faster than garbage is collected. `exempt_bytes` leaves out a
+        part of them, such as the trash, which is meant to be kept for days.
         """
         quota = self.usage
         deleted = self.deleted

@@ -12,6 +12,12 @@ A *deposed* instance of the service is one that has lost its leadership. A backu
 - `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, and the collector's
   lists of unused objects.
 - `probe/`: the objects with which the service tests the store.
+
+A *series* is the set of backups of one volume. A backup's ID is a UUID that consists of a random *uploader* part and
+the ID of its series. The names of its checkpoint and of its packs begin with the uploader part, after their kind. Data
+is stored once, in `pack-` objects. Pages and the metadata of files are stored twice, in `list-` objects.
+
+A `Sealer` encrypts and authenticates an object with the keyring or, without one, adds a checksum.
 """
 
 from __future__ import annotations
@@ -91,7 +97,9 @@ def backups_among(series: str, names: Iterable[str]) -> set[str]:
 class Repository:
     """The backups in one store. Every method raises Unavailable if a request fails or exceeds `timeout` seconds.
 
-    A *series* is the directory of the objects that the backups of one volume share.
+    Attributes:
+        known: The cached list of the backups, with the headers that have been read. Its `refusals` are the errors of
+            indexes that are intact but need another key or a newer version. A new `sealer` makes them be read again.
     """
 
     def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer | None = None) -> None:
@@ -237,7 +245,10 @@ class Repository:
             return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
 
     async def write_index(self, index: Index, sealer: Sealer) -> None:
-        """Store a backup's index, which lists its content. This makes the backup visible."""
+        """Store a backup's index, which lists its content. This makes the backup visible.
+
+        `sealer` is one whose key the caller has checked with the MDS. The repository's own can change at any time.
+        """
         await self._write_index(index, sealer, "index")
         self.known.add(index.header.id)
         self.known.invalidate(index.header.id)
@@ -410,10 +421,7 @@ class Repository:
     # ---- Series
 
     async def next_series(self, after: str) -> str | None:
-        """Return the next series ID after `after` that has a known backup or any object, or None.
-
-        A series is the set of backups of one volume.
-        """
+        """Return the next series ID after `after` that has a known backup or any object, or None."""
         await self._prepare()
         found = {series for series in self.known.by_series if series > after}
         # No object's name starts with "z", so this skips all objects of the series `after`.

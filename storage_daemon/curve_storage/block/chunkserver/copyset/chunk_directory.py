@@ -143,7 +143,11 @@ class ChunkDirectory:
         Blocks that were stored and then corrupted are not included.
         """
         self.replacements = 0
-        """Counts reloads, files replaced from a Raft snapshot and incomplete writes, which outdate a running repair."""
+        """A counter of the events after which the data that a running repair has fetched may be outdated.
+
+        These are `load`, `replace_file`, and writes that the leader has sent without some of their blocks. A repair
+        discards its data if the counter has changed during the fetch.
+        """
         self._snapshot_indexes: dict[int, int] = {}
         """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
         reached.
@@ -154,7 +158,8 @@ class ChunkDirectory:
         self.fetched: set[int] = set()
         """The chunks with blocks that were fetched from other replicas since the last checkpoint.
 
-        A power failure would lose those blocks, and replaying the log would not restore them.
+        A power failure would lose those blocks, and replaying the log would not restore them. A peer that needs a
+        durable copy of such a chunk therefore causes a checkpoint first.
         """
         self._owners: dict[int, int] = {}
         """The ID of the volume that first wrote each chunk, if the chunk has no local file or its header has been read.
@@ -427,6 +432,7 @@ class ChunkDirectory:
             blocks = chunk.bad - chunk.corrupted
             if blocks:
                 return sorted(blocks)
+            # All of them have been fetched or overwritten, so the index no longer describes any block.
             del self._unchanged_since[chunk.id]
         return []
 
@@ -525,6 +531,8 @@ class ChunkDirectory:
         if self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             if chunk.bad:
+                # The file records which blocks are bad, but not why. When it is reopened, those that are not in this
+                # bitmap count as corrupted again.
                 self.missing_blocks[chunk.id] = block_bitmap.pack(chunk.bad - chunk.corrupted)
             else:
                 self._unchanged_since.pop(chunk.id, None)
@@ -578,6 +586,7 @@ class ChunkDirectory:
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
         """Include these changed chunks in the next checkpoint again, because the current one has failed."""
+        # `mark_dirty` would skip the chunks that were taken but not flushed, because their flag is still set.
         waiting = set(map(id, self._dirty))
         for chunk in chunks:
             current = self.get(chunk.id)

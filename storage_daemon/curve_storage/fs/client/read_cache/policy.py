@@ -1,4 +1,13 @@
-"""Decide when a mount requests a read lease: while it reads many inodes with adjacent numbers and changes none."""
+"""Decide when a mount requests a read lease: while it reads many inodes with adjacent numbers and changes none.
+
+A *read lease* lets a mount answer queries about inodes from memory, because a command that would change one of them
+must wait until the lease has ended. It covers *ranges* of 1,024 inode numbers within one quota directory. Files that
+were created together have adjacent numbers, so a program that walks a tree soon reads many in the same range.
+
+A lease costs a command and delays writers, so a few reads do not justify it. A range is *contended* if its lease was
+refused, or was given up early (*recalled*) for a change. Reads are counted by range alone, but contention also by quota
+directory, because the inodes of several can share a range and a change to one does not affect the leases of the others.
+"""
 
 from __future__ import annotations
 
