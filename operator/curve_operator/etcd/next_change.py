@@ -7,6 +7,11 @@ caught up.
 
 A member *responds* if it is in `observed.etcd.statuses`. etcd raises the alarm CORRUPT for a member with a damaged
 database, and NOSPACE when a database has reached its quota. It rejects writes until the alarm is *disarmed*.
+
+`Member.start` is a member's permission to start without data. It is cleared once the member has run, which would
+otherwise be able to return without the votes and entries that it has acknowledged. With *host paths*, the operator
+chooses the node that holds each member's data, and avoids the *shunned* nodes, on which a member has failed to join.
+Otherwise the data is on PVCs, and Kubernetes places the members.
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
     count = context.settings.etcd.count
     voters = membership.voters
     if not view.known:
+        # etcd does not answer. Report a pending scaling, unless the quorum is lost (`lost_since`), which matters more.
         changes = len(voters) != count and membership.lost_since is None
         return NextChange(
             waiting=f"etcd to respond before it is scaled to {count} member(s) ({view.error})" if changes else ""
@@ -76,7 +82,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             waiting = "; ".join(
                 [*waits, f"{member.name} to join etcd, until {_format_time(_deadline(context, member))}"]
             )
-            # Promote a learner only when it responds and has lost its permission to start without data.
+            # Promote a learner only when it responds and `start` is cleared, because a voter must never start empty.
             if member.start or member.name not in view.statuses:
                 return NextChange(waiting=waiting)
             address = _request_address(context, membership)
@@ -175,7 +181,8 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
             )
         return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
     # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
-    # the empty members onto the nodes that hold that data.
+    # the empty members onto the nodes that hold that data. Such an etcd shows as a cluster that has never had a pool,
+    # or as a changed cluster ID.
     moves = context.uses_host_paths and observed.status.pool_created and not observed.cluster_id_mismatch
     # A move only adds a member. The branch above then removes the one that is placed worst.
     if moves and (node := context.placement.better_node(nodes, membership.shunned, context.now)):

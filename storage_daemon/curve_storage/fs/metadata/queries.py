@@ -119,6 +119,7 @@ def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
         InvalidArgument: The partition does not exist.
         Fenced: The mount's session has ended.
     """
+    # A mount's own leases cause no conflict. A client without a session (0) conflicts with all of them.
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=header.session)
     if not partition.exists or partition.state.dropped:
         raise missing_partition_error(header)
@@ -172,6 +173,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             return EntryReply(entry=directories.find_entry(partition, query.parent, query.name))
         case GetEntries():
             start = keys.key(keys.ENTRY, query.parent)
+            # Appending a zero byte gives the smallest name after `query.after`.
             found = partition.scan(start + query.after + b"\0", keys.prefix_end(start), MAX_PAGE_ITEMS)
             entries = [(key[len(start) :], encoded) for key, encoded in found]
             return EntriesReply(entries=entries, has_more=len(found) == MAX_PAGE_ITEMS)
@@ -218,6 +220,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)
         case GetSpace():
+            # Only the first page, which has `first` 0, reports this, because its cost grows with the quota directories.
             trash_due = not query.first and bool(trash.find_due(partition, query.disk_nearly_full)[0])
             return space.describe(partition, query, trash_due=trash_due)
         case ListChangedChunks():
@@ -346,6 +349,7 @@ def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
         inode = partition.peek(ino)
         if inode is None or inode.quota_dir != quota_dir or not inode.links or inode.lease in partition.state.leases:
             continue
+        # These limits bound the reply. `last_slice_seq` bounds the number of slices without reading them.
         if inode.is_file and inode.size <= MAX_JOURNALED_DATA and inode.last_slice_seq <= _MAX_SLICES_OF_SMALL_FILE:
             file = _get_slices(partition, GetSlices(ino, 0))
             if sum([each.inline_bytes for _, each in file.slices]) <= INLINE_LIMIT:
@@ -363,6 +367,7 @@ def _get_slices(partition: Partition, query: GetSlices) -> SlicesReply:
         size += len(value)
         if size > _MAX_REPLY_BYTES:
             break
+    # Also tell which slices have objects that a snapshot or a clone refers to.
     if query.find_shared:
         reply.shared = [seq for seq, each in reply.slices if sharing.is_shared(partition, query.ino, each)]
     reply.has_more = size > _MAX_REPLY_BYTES or len(reply.slices) == MAX_PAGE_ITEMS

@@ -6,6 +6,11 @@ piece by piece. `Stage` uploads key-value pairs, and `Restore` then replaces the
 A *term* is the period in which this MDS leads. A *confirmed* term is one whose metadata the chunkservers have confirmed
 to be up to date. `Stage`, `Restore` and `GetState` do not wait for that, because they exist to repair metadata that is
 not.
+
+`Restore` only loads the records, stores a `RestoreRecord` and ends the term. The next leader sees that record and runs
+the *restore procedure* (see `mds.restore`), which adds what the chunkservers know of the changes since the backup. It
+leaves *findings* for an administrator to review, such as a file system that the backup lacks, or a volume with data in
+copysets that were skipped because they did not answer.
 """
 
 from __future__ import annotations
@@ -128,7 +133,7 @@ class MetadataService(Service, rpc.MetadataServicer):
             mds_context = term.context
             current_restore = term.context.tables.restore
             if current_restore is not None and current_restore.id == request.id and not current_restore.loading:
-                # This is a retry of a request that has already succeeded.
+                # This is a retry of a request that has succeeded. `loading` would mean that records are still missing.
                 return pb.Empty()
             # `request.pairs` is the number of uploaded pairs, and 0 for an in-place restore. Pairs are missing if they
             # went to another MDS. `surrendered` means that an earlier restore has already ended this term.
@@ -156,6 +161,7 @@ class MetadataService(Service, rpc.MetadataServicer):
     async def _load(self, term: LeaderTerm, pairs: Mapping[str, bytes] | None, request: pb.RestoreRequest) -> None:
         cluster = term.context.tables.cluster if pairs is None else await load_backup.verify_backup_in_steps(pairs)
         assert cluster is not None
+        # The running disks tell which cluster they belong to, which reveals a backup of the wrong one.
         load_backup.check_restorable(
             term.context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
         )
@@ -184,7 +190,8 @@ class MetadataService(Service, rpc.MetadataServicer):
         accepted = [
             f for f in of_kind if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)
         ]
-        # Accepting a finding that lists segments gives up their data. `give_up_data` deletes such a finding itself.
+        # A finding's `segments` may have chunks in skipped copysets, and accepting it replaces those with empty ones.
+        # `give_up_data` deletes such a finding itself.
         for finding in accepted:
             if finding.segments:
                 await term.run(term.restore.give_up_data(finding, time_left(context)))
@@ -194,6 +201,10 @@ class MetadataService(Service, rpc.MetadataServicer):
         return pb.Empty()
 
     async def AdoptFilesystem(self, request: pb.AdoptRequest, context: Context[Any, Any]) -> filesystems_pb2.Access:
+        """Register a file system that a restore has found on the metaservers, but that the backup lacked.
+
+        With `trial`, nothing is stored, and the client uses the result to check that it has named the right store.
+        """
         term = await self._confirmed_term(context)
         work = term.filesystems.adopt(
             request.id, request.name, request.store, request.prefix, request.store_options, trial=request.trial

@@ -4,6 +4,13 @@ All nodes may read, but a shared volume has at most one writer like any other vo
 `hosts[0]` on the node `holder`. Every change of the owner or of the attachments starts a new epoch. An epoch
 therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
 
+A node *acquires* the volume to become its owner. With *explicit* write ownership, it must be told to do so before it
+writes. With *automatic* ownership, a write does that. An attachment is identified by the epoch at which it began, and
+is *opened* once its node has opened the volume with it.
+
+A new epoch resets two fields to 0: `generation`, which counts the opens for writing within an epoch, and
+`attach_epoch`, the epoch at which the holder's attachment began, where 0 stands for the current one.
+
 The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
 `where` is the volume's path.
 """
@@ -67,6 +74,8 @@ def with_fenced_node(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
     # The node has not used this attachment, so there is nothing to fence. This also makes a repeated call harmless.
     if not present.opened:
         return entry
+    # Detaching starts the new epoch and ends the node's ownership. The volume stays attached for the node's return,
+    # but the lost device knows only the old attachment's epoch.
     entry = without_attachment(entry, node, epoch)
     return replace(entry, shared={**entry.shared, node: replace(present, epoch=epoch, opened=False)})
 

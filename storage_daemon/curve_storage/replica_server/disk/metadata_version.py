@@ -1,12 +1,18 @@
-"""Store on this disk the newest version of the MDS's metadata that the server has seen, to detect a rollback.
+"""Store on this disk the version of the MDS's metadata that the server last received, to detect a rollback.
 
-The version is a `MetadataMark`: the cluster ID, an MDS leader term and a stamp. It reveals an MDS that runs on older
-metadata (see `curve_storage.mds.topology.metadata_version`). The file also holds two values that the next start needs:
-the MDS's last known time, because no MDS may be available then, and the election timeout, because leases based on it
-may still be running.
+The version is a `MetadataMark`: the cluster ID, the random ID of an MDS leader's term, and a *stamp*, a counter that
+rises as the metadata changes. The server sends it back in its heartbeats, which reveals an MDS that runs on older
+metadata (see `curve_storage.mds.topology.metadata_version`). Only the MDS compares versions, and it sends one only once
+enough servers have confirmed its metadata. This module therefore stores any version that differs from the last.
 
-The stamp is a counter that rises as the metadata changes. The file also serves the opposite check: `kept_ms` reveals to
-the MDS that this disk has been rolled back.
+The mark's fields `chunkservers` and `pools` are bitmaps of the IDs that existed at that version. A restore of the
+metadata learns from them what was added after its backup.
+
+The file also holds three values that the next start needs:
+
+- The MDS's last known time, because no MDS may be available then.
+- The Raft election timeout, because leases based on it may still be running.
+- `kept_ms`, which serves the opposite check: it reveals to the MDS that this disk has been rolled back.
 """
 
 from __future__ import annotations
@@ -29,11 +35,7 @@ log = logs.get("metadata_version")
 
 
 class MetadataVersionFile:
-    """Remembers the newest MDS metadata version that this server has seen, so that an etcd rollback is detected.
-
-    The file also keeps the MDS's last known time and the election timeout for the next start. It is written in a thread
-    of the executor `io`.
-    """
+    """The file with the metadata version, and its values in memory. It is written in a thread of the executor `io`."""
 
     def __init__(self, path: Path, io: Executor) -> None:
         """Load the last MDS metadata version that this server has seen from `path`. Raises OSError.

@@ -7,6 +7,16 @@ only through the *store*, their common backup target, in which each *publishes* 
 changes of a point and announces them in its state as an *offer*. The receiver *acknowledges* the point by listing it in
 its own. The *peer* is the other site. A *forced* promotion is a failover, which must work without the peer and the
 store.
+
+An offer holds the changes since its *base*, a point that both sites have. If one of its objects is damaged, the
+receiver says so in its state, and the sender *repairs* the offer by uploading that object again.
+
+The volumes of a standby are *held*: they are attached to the replication, so that no node can write to them. The MDS
+stores with each held volume a *mark* of what it contains, such as `AtPoint`. A point is *incomplete* if snapshots of it
+are missing. To *preserve* a point is to keep its content in snapshots that only a user deletes. The *term* counts
+promotions. A *deposed* instance of this service has lost its leadership, but may still be running.
+
+`decide` explains the protocol and each action, and `decide.Site` the fields that `describe_site` fills in.
 """
 
 from __future__ import annotations
@@ -162,6 +172,7 @@ class Runner:
         record = self.local.record
         settings = self.local.record.settings
         tasks = local.context.table.tasks.values()
+        # The snapshots that backups and full copies are reading. Their points must not be deleted yet.
         being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
         volumes = [local.volumes[each.volume_id] for each in record.active.values() if each.volume_id in local.volumes]
         # Once the published state has expired, it counts as missing, so that `decide` publishes it again.
@@ -178,6 +189,7 @@ class Runner:
                 points=tuple(sorted(local.points)),
                 incomplete=local.incomplete.label.id if local.incomplete else None,
                 preserved=settings.preserved,
+                # Naming a point that it once had tells the peer that its writes are safe here, so it may be given up.
                 deleted_points=tuple(sorted(record.shared_points - local.points.keys())),
                 offer=self._offer,
                 damage=self._damage,
@@ -308,6 +320,7 @@ class Runner:
             if settings.role == "primary":
                 # A point that has lost a snapshot is useless here, and would take space until the next one.
                 await local.delete_stray_snapshots()
+            # Copy the record into the volumes' labels, from which it is rebuilt after a restore of the metadata.
             await local.synchronize()
             self._observed_at = self._clock.monotonic()
         await self._update_last_point(settings)
@@ -349,6 +362,7 @@ class Runner:
                 self._taken_at = began
             case decide.Send():
                 self._check_store()
+                # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
                 self.transfer = Transfer(local, self.bucket, self._transfer_state, self._note_progress)
                 was_repaired = bool(self._offer and self._offer.repaired)
@@ -396,9 +410,10 @@ class Runner:
             if self.peer != known:
                 return
         await local.return_to(local.points[point])
-        # An interrupted request for the snapshots of a newer point may have completed meanwhile. The other site would
-        # take that point as received, so return and let `decide` choose it. No further request can complete, because
-        # the MDS requires the volumes to be marked as containing its point, and they now contain this one.
+        # An interrupted receive may have asked the MDS for the snapshots of a newer point, and that request may have
+        # completed only now. The peer would take that point as received, so return and let `decide` promote from it.
+        # Checking once is enough: the MDS takes such snapshots only while the volumes are marked with their point, and
+        # `return_to` has marked them with this one.
         await local.observe()
         if max(local.points, default=None) != point:
             return
@@ -409,6 +424,7 @@ class Runner:
         # site's state still names the point, even after deleting it.
         record = record.with_sent_point(point)
         await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
+        # This makes the new primary's first point due at once.
         self._taken_at = -math.inf
         self._damage = None
         log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
@@ -433,9 +449,9 @@ class Runner:
         # for the other. The uploads are then left alone, because it is unknown which of them the peer needs.
         if not isinstance(self._read_error, UNREADABLE):
             self._check_store()
-            # Deleting comes first, because it makes room in a full store. `state` may lack the offer merely because it
-            # needs a repair, so ask with the offer what is to be sent. The objects of that are kept, even those of an
-            # upload that was interrupted.
+            # Deleting comes first, because it makes room in a full store. Keep only the objects of what is to be sent
+            # next, even if their upload was interrupted. `decide` leaves an offer out of `state` while it needs a
+            # repair, so put it back for this question, or it could be deleted instead of repaired.
             send = decide.find_outgoing(replace(state, offer=self._offer), self.peer)
             if send is None or (self._offer and (send.point, send.base) != (self._offer.point, self._offer.base)):
                 self._offer = None

@@ -10,6 +10,10 @@ chunkserver with too many of them is *backlogged*. The *pool* is its stock of pr
 *formatting* while it is still being filled. A *layer* is a sparse file with a chunk's writes after a snapshot. Unlike a
 chunk file, it grows with each new block.
 
+Two background tasks also write blocks. *Merging* moves a layer's blocks down into the file below it, once the snapshot
+between them is deleted. *Flattening* copies the blocks that a clone shares with its source into the clone's own chunk
+file, which may have to be taken from the pool first.
+
 The bits of a notice are:
 
 - 0 to 13: one more than the number of new chunks that can be created. 0 means plenty.
@@ -65,6 +69,7 @@ class OfflineMembers:
         notice = self.notices[member_id]
         if notice == _BACKLOGGED:
             return 0
+        # _EXISTING_FILES_ONLY needs no case of its own, because its count of 1 means that no file is free.
         files = notice & _FILE_COUNT_MASK
         # A pool that is still formatting will have more files than the notice says.
         if not files or notice & _FORMATTING:
@@ -112,7 +117,10 @@ class SpaceNotices:
         self._nearly_full: frozenset[int] = frozenset()
 
     def block(self, volumes: Iterable[int], nearly_full: Iterable[int]) -> None:
-        """Deny these volumes more space on the nearly full chunkservers, until the next call. The MDS chooses both."""
+        """Deny these volumes more space on the nearly full chunkservers, until the next call. The MDS chooses both.
+
+        They are the volumes whose snapshots take space that is promised to other volumes.
+        """
         self._blocked_volumes = frozenset(volumes)
         self._nearly_full = frozenset(nearly_full)
 
@@ -171,6 +179,7 @@ class SpaceNotices:
         Flattening leaves a part of each disk to the writes of clients.
         """
         self.check(copyset, (file,))
+        # Only a chunk file that does not exist yet takes a file from the pool.
         if is_layer(file) or copyset.chunks.exists(file):
             return
         spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0

@@ -1,5 +1,7 @@
 """The on-disk format of one cached file, which may be complete or partial.
 
+A *piece* is PIECE_SIZE bytes of the file. The *stamp* identifies the version of the file's content.
+
 `<ino>` is a sparse file with the data at its real offsets. `<ino>.sums` starts with a header of u64 values: the
 `ContentStamp`, the digest and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where
 0 means that the piece is absent.
@@ -10,8 +12,6 @@ already exists, and this mount never requests an outdated one.
 
 Nothing is synced, so after a power loss a later mount may find any mixture of old and new pages. It trusts the stamp
 only if the digest of the stamp and all checksums matches. It trusts data only where the checksums match.
-
-A *piece* is PIECE_SIZE bytes of the file. The *stamp* identifies the version of the file's content.
 """
 
 from __future__ import annotations
@@ -91,6 +91,9 @@ class CachedFile:
     """A cached file and its checksums. Methods raise OSError.
 
     One thread modifies the file while others read it. It is closed when the last reference is dropped.
+
+    The data is stored as it is. `_position`, `_encode` and `_stored_size` exist for `EncryptedCachedFile` to override,
+    because its pieces take more space.
 
     Attributes:
         foreign: Whether an earlier mount left the file. It must not be used before `adopt` succeeds. An earlier data
@@ -260,7 +263,8 @@ class CachedFile:
     def _merge(self, offset: int, data: bytes, size: int, worth_it: bool) -> None:
         """Write data that covers only part of one checksummed piece, and recompute that piece's checksum.
 
-        The piece is marked as absent instead if its other bytes are not cached intact, or if `worth_it` is false.
+        The piece is marked as absent instead if its other bytes are not cached intact, or if `worth_it` is false
+        because the write has too many ranges to read a piece back for each. `size` is the file's new size.
         """
         first = align_down(offset)
         if worth_it:

@@ -29,6 +29,7 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
         inode.mode = inode.mode_without_setid
     if request.mode is not None:
         inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(request.mode)
+        # The access control list (ACL) repeats the permission bits, so it must change with them.
         if (access := get_xattr(partition, inode, acl.ACCESS)) is not None:
             store_xattr(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
     inode.uid = inode.uid if request.uid is None else request.uid
@@ -58,6 +59,7 @@ def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:
     if value is not None and len(value) > MAX_XATTR_SIZE:
         fail(errno.E2BIG)
     exists = get_xattr(partition, inode, name) is not None
+    # As in Linux, an access control list (ACL) ignores the flags, and removing one that is absent succeeds.
     if name in (acl.ACCESS, acl.DEFAULT):
         value = _apply_acl(inode, name, value, request.drop_setgid)
     elif exists and request.flags & os.XATTR_CREATE:
@@ -86,7 +88,10 @@ def _apply_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool
 
 
 def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> None:
-    """Set the group and permissions of a new inode from its parent directory. See inode(7) and acl(5)."""
+    """Set the group and permissions of a new inode from its parent directory. See inode(7) and acl(5).
+
+    The caller charges the quotas for the new inode, including the ACLs that it gets here.
+    """
     if parent.mode & stat.S_ISGID:
         inode.gid = parent.gid
         if inode.is_directory:
@@ -123,6 +128,7 @@ def store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | 
     if inode.xattr_list_size > MAX_XATTR_SIZE or inode.xattr_bytes > MAX_XATTR_BYTES:
         fail(errno.ENOSPC)
     if value is None:
+        # The inode may use no space now. This makes the partition still subtract what it used before.
         partition.removes_xattrs = True
         partition.delete(key)
     else:

@@ -4,7 +4,9 @@ Partition 0 holds the root directory. Every other partition has an invisible roo
 number, which contains only its quota directories. A quota directory is therefore created, deleted and restored by one
 command in one partition. A client that meets a referral looks the name up again in that partition.
 
-Each referral has a *ticket*, a number that is higher than that of every earlier referral.
+A referral is an ordinary entry whose inode number is that of the root, with the other partition's number in its high
+bits. Its *ticket* is derived from the entry's position in listings, and is higher than that of every earlier referral.
+An index lists the referrals by partition and position, so that they can be counted and listed without reading the root.
 
 A partition may use a name only between `AcceptName` and `RevokeName`. The referral is added before the first and
 removed after the second, and a revoked ticket is never accepted again. Wherever a client crashes, and however late its
@@ -45,7 +47,10 @@ def find(partition: Partition, name: bytes) -> int:
 
 
 def choose_partition(partition: Partition, candidates: list[int]) -> int:
-    """Return the first of these partition numbers that has the fewest quota directories, or 0 if none is given."""
+    """Return the first of these partition numbers that has the fewest quota directories, or 0 if none is given.
+
+    This runs in partition 0, which counts its own quota directories directly, and the others by their referrals.
+    """
 
     def count(number: int) -> int:
         if number:
@@ -118,6 +123,7 @@ def _index_key(entry: DirEntry) -> bytes:
 
 
 def _count_subdirectory(partition: Partition, root: Inode, delta: int, time: int) -> None:
+    """Count a referral in the root as the subdirectory that it stands for, or remove it if `delta` is -1."""
     root.entries += delta
     root.links += delta
     root.mtime = time

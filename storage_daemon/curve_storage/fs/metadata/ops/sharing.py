@@ -1,22 +1,17 @@
 """Count the references to the slices that files share with snapshots and clones.
 
-Objects without a `SharedSlice` record belong to exactly one slice of one file. Objects with a record become garbage
-when its last reference is dropped, so sources, snapshots and clones can be deleted in any order.
+A *slice* is the record of one written range of a file. Its data is in objects, or *inline* in the metadata. *Garbage*
+is a removed slice whose objects are queued for deletion. A snapshot's reference to a slice is a *hold*, and a cloned or
+restored file that has the slice is a *borrower*.
 
-A record is charged to the quota directory whose file had the slice when the record was created. When only one file is
-left, the record is dropped, and that file's directory becomes the owner.
+Objects without a `SharedSlice` record belong to exactly one slice of one file. Objects with a record become garbage
+when its last reference is dropped, so sources, snapshots and clones can be deleted in any order. A record is charged to
+its *owner*, the quota directory whose file had the slice when the record was created.
 
 Snapshots refer to inline slices in the same way. The data stays in the file, and moves to the record only if the file
 removes the slice. A clone gets its own copy.
 
-A snapshot adds its references page by page, some time after its point in time. Until it has finished, it therefore
-also gets a reference to every slice that is removed from its source, unless that was written after the point in time.
-
-Taking a snapshot is called a *capture*. A snapshot's reference is a *hold*, and a clone that has the slice is a
-*borrower*.
-
-A *slice* is the record of one written range of a file. Its data is in objects, or *inline* in the metadata. *Garbage*
-is a removed slice whose objects are queued for deletion. After each change of a record, `_store` applies this table:
+After each change of a record, `_store` applies this table:
 
     Holds   Files that have the slice   Result
     some    any number                  The record stays.
@@ -24,8 +19,10 @@ is a removed slice whose objects are queued for deletion. After each change of a
     none    one                         The record is dropped, and that file has the slice alone.
     none    none                        The record is dropped, and the objects become garbage.
 
-During a capture, a CAPTURED key, or *marker*, records what was decided for a slice: that the capture has added a
-temporary hold when the slice was removed, or that the slice is too new to need one (NOT_HELD).
+Taking a snapshot is called a *capture*. It pauses the writers to fix its point in time, and soon *resumes* them. It
+adds its holds page by page. A slice that a file removes meanwhile may not have its hold yet, so it gets a temporary
+one until the capture ends, unless it is known to be newer than the snapshot. A CAPTURED key, or *marker*, records which
+of the two applies to a slice: it is empty for a temporary hold, and NOT_HELD for a newer slice.
 """
 
 from __future__ import annotations
@@ -101,6 +98,7 @@ decode: Final = msgspec.msgpack.Decoder(SharedSlice).decode
 
 def key_of(ino: int, objects: SliceObjects) -> bytes:
     """Return the key of the record that counts the references to the objects of a slice of the file `ino`."""
+    # In a borrower, `origin` is the inode for which the objects were written, so all files arrive at the same key.
     return keys.key(keys.SHARED, objects.origin or ino, objects.session, objects.number, objects.compaction)
 
 
@@ -152,6 +150,7 @@ def borrow(partition: Partition, quota_dir: int, ino: int, objects: SliceObjects
     key = key_of(ino, objects)
     record = _take(partition, key) or fail(errno.ESTALE)
     _count_borrower(partition, record, quota_dir, 1)
+    # If the owner is deleted, what snapshots keep of it may count towards this clone's limit instead.
     successors.add_source(partition, quota_dir, record.quota_dir)
     _store(partition, key, record)
 

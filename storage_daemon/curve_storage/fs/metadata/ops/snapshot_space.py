@@ -7,6 +7,13 @@ directory's tenant, which is usually a namespace (see `trash_shares`).
 A quota directory's `SpaceUsage` has these figures: `live` is what applications can read in its files, `shared` is the
 part of its own data that snapshots or clones refer to as well, and `borrowed` is the part that it reads from the source
 of which it is a clone. The store's *room* is its free space plus the space by which it can grow.
+
+The admission check refuses another snapshot in three cases, for which `describe` provides the figures:
+
+- `held` plus `inherited`, which is what snapshots hold of the clone's deleted sources, exceeds the directory's limit.
+- `held_by_deleted`, the total for the tenant's deleted directories, exceeds `deleted_limit`.
+- `held + min(held, unshared)` exceeds `store_room`. The next snapshot is expected to hold as much again, but it can
+  only come to hold the `unshared` data, to which no snapshot or clone refers yet.
 """
 
 from __future__ import annotations
@@ -28,7 +35,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     own = partition.space(ino)
     unshared = max(0, own.live - own.shared - own.borrowed)
     reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
-    # What the directory still reads from its deleted sources counts within its own size.
+    # Subtract what the directory still reads from its deleted sources, because its quota already covers that.
     reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
     if (room := space.room(partition)) is not None:
         # Adding up the space that the worker could free reads every quota directory, so it is done only if it can
@@ -58,7 +65,7 @@ def _limit_of(directory: QuotaDirectory) -> int:
 
 
 def _deleted(partition: Partition) -> list[QuotaDirectory]:
-    """Return the deleted quota directories, whether they are in the trash or only own space."""
+    """Return the deleted quota directories: those in the trash, and those that are purged but still own data."""
     trashed = [partition.get_quota_dir(each.ino) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)]
     removed = [decode_quota_dir(value) for _, value in partition.scan_prefix(keys.REMOVED_QUOTA_DIR)]
     return [each for each in trashed if each is not None] + removed

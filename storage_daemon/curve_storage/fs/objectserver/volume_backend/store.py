@@ -1,23 +1,24 @@
 """Store the objects of file systems on one volume.
 
+An *extent* is a run of consecutive blocks, and a *namespace* holds the objects of one file system. The *index* is an
+SQLite database on the same volume, with each object's extents and the free space. A transaction changes it only in
+memory, and `PageJournal.sync` makes that durable. The *footer* at the end of each object describes it, so that a lost
+index can be rebuilt. The volume is put into use one *stripe* at a time, each with room for index pages and for data.
+
 A put writes its data to free blocks first, and then records them in the index, so acknowledged data is never
 overwritten. Some blocks that are free in the index are *held* in memory and not allocated: while they are being
 written or discarded, and until the delete that freed them is durable.
 
-A reply that is based on the index alone first waits for `PageJournal.sync`, because a writer that was fenced without
-noticing has a stale index.
+A writer that was fenced without noticing has a stale index, so a reply that is based on the index alone first waits for
+`sync`. That always writes or reads the volume, which fails for a fenced writer.
 
-The blocks of a removed object are discarded before they are used again. That erases its footer, so that a rebuild does
-not restore the object, revokes the tickets for it, and lets the chunkservers treat the next write as one to unwritten
-blocks.
+To *discard* blocks is to make them read as zeros. Only discarding a whole chunk frees its space. The blocks of a
+removed object are discarded before they are used again. That erases its footer, so that a rebuild does not restore the
+object, and lets the chunkservers treat the next write as one to unwritten blocks. It also revokes the object's
+*tickets*, with which clients read its blocks directly from the chunkservers.
 
-An *extent* is a run of consecutive blocks, and a *namespace* holds the objects of one file system. A *ticket* lets a
-client read an object's blocks directly from the chunkservers.
-
-The *index* is an SQLite database on the same volume, with each object's extents and the free space. A transaction
-changes it only in memory, and `PageJournal.sync` makes that durable. The *footer* at the end of each object describes
-it, so that a lost index can be rebuilt. The volume is put into use one *stripe* at a time, each with room for index
-pages and for data. To *discard* blocks is to make them read as zeros, and discarding a whole chunk frees its space.
+The object server tests for two special objects with empty reads before it serves a request. The *marker* identifies the
+file system, and an object whose name ends with RELEASED_SUFFIX says that a mount was *released*, and must be refused.
 """
 
 from __future__ import annotations
@@ -233,6 +234,7 @@ class VolumeObjectStore:
             extents = await self._allocate(name, len(data))
             with self._holding(extents):
                 entry = IndexEntry(len(data), crc32c(data), extents)
+                # If a rebuild finds two footers that claim the same block, the one with the higher `order` wins.
                 order = (self._epoch, next(self._serials))
                 # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
                 view = memoryview(data)
