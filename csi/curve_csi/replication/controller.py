@@ -6,6 +6,9 @@ request (a promotion, a demotion or a failover drill), and `reconcile` carries t
 A *round* lists the resources and reconciles those that are due. The snapshotclone service keeps a replication of the
 same name for each resource, and a drill makes clones of volumes. The resources have no finalizer, so a *sweep* deletes
 the replications and clones that no resource refers to any more.
+
+A *drill* starts an application on copies of the standby's data in another namespace. Several installations of the
+driver may use one Curve cluster, so each labels what it creates, and sweeps only what has its own label.
 """
 
 from __future__ import annotations
@@ -110,7 +113,8 @@ class ReplicationController:
     async def _reconcile_all(self) -> None:
         if not self._installation:
             self._installation = (await self._kube.require(Namespace, self._namespace)).uid
-        # The list is strict, because the sweep deletes what no status mentions.
+        # With `strict`, a malformed resource is an error. Otherwise its status would look empty, and the sweep would
+        # delete the clones of its drills.
         found = await self._kube.list_all(CurveReplication, self._namespace, strict=True)
         _export_readiness(found)
         statuses = {each.uid: claims.status_of(each) for each in found}
@@ -128,11 +132,12 @@ class ReplicationController:
             or _Worker(Reconciler(self._kube, self._backend, self._drivers, self._clock, self._installation))
             for uid in statuses
         }
+        # No drill may run in these namespaces, because they have replicated PVCs.
         namespaces = {each.settings.claims.namespace for each in found}
         rounds = []
         for resource, (uid, worker) in zip(found, self._workers.items(), strict=True):
             is_edited = resource.metadata.generation != statuses[uid].observed_generation
-            # After a request, the command waits to see the PVCs bound.
+            # The user's command waits until the status shows the PVCs as bound, which can be after the request ends.
             request = statuses[uid].request
             is_watched = request is not None and 0 <= self._clock.wall() - request.started < _WATCHED_SECONDS
             if uid in running or is_edited or is_watched or now >= worker.due:

@@ -93,7 +93,8 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
         volumes: False for a cluster without block storage, for which a missing pool is not a health problem.
     """
     try:
-        # List the chunkservers first, so that the copyset counts are at least as recent as the members' zones.
+        # List the chunkservers first. Otherwise a disk could appear in its new zone while the status still has the old
+        # number of copysets that span too few zones (`crowded`), and a move between zones would look finished.
         servers = await client.topology.ListChunkServers(pb.ListChunkServersRequest(), timeout=TIMEOUT)
         status = await client.admin.GetStatus(pb.Empty(), timeout=TIMEOUT)
         for reason in status.reasons:

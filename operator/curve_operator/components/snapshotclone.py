@@ -1,6 +1,9 @@
 """The snapshotclone component: one StatefulSet without persistent data, of which one pod is active.
 
 The service makes backups and full copies of volumes. The module implements `base.Component`.
+
+The pods elect the active one through etcd, and call the MDS with an administrator's certificate. They start once the
+MDS serves, and are restarted with new settings only after the other daemons have been.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 NAME = "snapshotclone"
 CONDITION = "SnapShotCloneReady"
 WIPE_OPTION = ""
+"""Empty, because the service has no directory on a node to erase."""
 RPC_PORT = 5556
 REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
 _REQUESTS_WITHOUT_BACKUPS = {"requests": {"cpu": "50m", "memory": "88Mi"}}
@@ -86,8 +90,14 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    """Plan the next step of the StatefulSet's rollout, and set the condition.
+
+    `earlier` has the progress of the components that come before this one. The result says whether a pod is ready
+    (`serves`), and whether all are ready with the desired settings (`done`).
+    """
     observed = context.observed
     desired = context.settings.snapshotclone
+    # `gate` is the reason why no pod may be restarted now, or "".
     gate = "the other daemons must be updated first" if plan.updating or not earlier[mds.NAME].done else ""
     workload = _workload(context, desired)
     done = plan_rollout(
@@ -137,16 +147,18 @@ def is_reconfiguring(context: PlanContext) -> bool:
 
 def _hash_configuration(context: PlanContext) -> str:
     settings = context.settings
-    # As for the MDS, a recreated etcd restarts the pods, but a change of its members does not.
+    # The pods restart whenever this hash changes. It leaves out the endpoints of the operator's own etcd and includes
+    # its `origin`, so that a recreated etcd restarts the pods, but a change of its members does not.
     config = _configuration(settings, settings.snapshotclone, list(settings.etcd.external)) + context.membership.origin
     return names.short_hash(config, 16)
 
 
 def _plan_replacement(context: PlanContext, plan: Plan) -> None:
-    """Remove the evicted pods of failed nodes, which a StatefulSet would wait for. The election fences them.
+    """Remove the evicted pods of failed nodes, so that the StatefulSet replaces them instead of waiting.
 
-    A pod that is still in the election stays, as when only its kubelet has failed. Its replacement would take over its
-    address but could not become active, so no request would be served.
+    That is safe even if such a pod still runs, because only the winner of the election is active. A pod that is still
+    in the election (`service_members`, None if unknown) stays, as when only its kubelet has failed. Its replacement
+    would take over its address but could not become active, so no request would be served.
     """
     members = context.observed.service_members
     for pod in context.observed.stranded_pods(NAME):

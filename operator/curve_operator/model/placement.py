@@ -135,6 +135,7 @@ class ClusterLayout:
         etcd_candidates: The nodes on which etcd members should run.
         problems: Changes of the spec that existing daemons cannot follow.
         spread: The work that remains in moving disks from simulated zones to real ones.
+        metaservers: The desired metaservers. `planning.metaserver_placement` adds all that concerns metaservers.
     """
 
     slots: tuple[Slot, ...]
@@ -174,7 +175,8 @@ def compute_layout(
     """
     known = {node.name: node for node in nodes}
     requests = _requests(settings, nodes, {item.node for item in existing})
-    # Nothing waits for a lost node that had only local disks.
+    # The plan waits for every node in `missing`. A node that had only local disks is left out, because no other node
+    # depends on it, and it may stay lost for a long time.
     only_local = {item.node for item in existing} - {item.node for item in existing if not item.is_local}
     missing = [request.node for request in requests if request.node not in known and request.node not in only_local]
     slots: list[Slot] = []
@@ -320,7 +322,8 @@ def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[st
         if server == node:
             return other_zone, server
     if zone and present:
-        # The node's disks got simulated zones when there were fewer nodes. Reuse the most common one.
+        # The node's disks got simulated zones when there were fewer nodes. The new one joins the most common of those,
+        # and later moves to the real zone together with them.
         return min(Counter(present.values()).items(), key=lambda item: (-item[1], item[0]))[0]
     if zone:
         return zone, node
@@ -399,6 +402,7 @@ def _etcd_nodes(
 
     A new member gets the node with the fewest members, and among those the one whose zone has the fewest.
     """
+    # No node is chosen for an external etcd, or for members on PVCs, which Kubernetes schedules.
     if settings.etcd.external or settings.etcd.claim is not None or not candidates:
         return tuple(now[index] for index in sorted(now))
     zones = {name: node.labels.get(ZONE_LABEL) or name for name, node in known.items()}

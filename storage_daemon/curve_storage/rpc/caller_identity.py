@@ -1,7 +1,9 @@
 """Identify a gRPC caller by the subject alternative names of its verified TLS certificate.
 
-The role is given by a URI name: `curve:administrator`, `curve:viewer` or `curve:node:NAME`. A certificate without a
-role that carries the common server name belongs to a server.
+The role is given by a URI name: `curve:administrator`, `curve:viewer` or `curve:node:NAME`. The meaning of a
+certificate without a role depends on the MDS's setting `require_role`. If that is off, it belongs to an administrator.
+If it is on, it belongs to a server provided that it has SERVER_NAME, the name that all daemons share, and is refused
+otherwise.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ ADMINISTRATOR: Final = Caller(CallerRole.ADMINISTRATOR)
 SERVER: Final = Caller(CallerRole.SERVER)
 VIEWER: Final = Caller(CallerRole.VIEWER)
 current: Final[ContextVar[Caller]] = ContextVar("caller", default=ADMINISTRATOR)
-"""The caller of the request that is being served."""
+"""The caller of the request that is being served.
+
+Only an MDS with TLS sets it. Without TLS, callers cannot be told apart, and each counts as an administrator.
+"""
 
 
 def parse(uri: str) -> Caller:

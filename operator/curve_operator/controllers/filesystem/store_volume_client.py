@@ -1,4 +1,8 @@
-"""Query and change a file system's object store volume through the MDS."""
+"""Query and change a file system's object store volume through the MDS.
+
+Unless a file system uses S3, its object servers keep its file contents on a block volume, whose path follows from the
+file system's name. The `with_` functions add what they read to a `ReportedState`, from which the operator plans.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,9 @@ DATA_LABEL = "filesystem-id"
 async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known: int) -> ReportedState:
     """Look up the block volume of a file system's object store, and return `reported` with it.
 
-    If the volume that the file system used before has been renamed or deleted, it is returned in `stray`.
+    If the volume that the file system used before has been renamed or deleted, it is returned in `stray`, so that the
+    operator can tell the user how to get it back. A volume that is being purged is beyond recovery, and is left out.
+    `volume` is whatever is at the path now, even if that is another volume.
 
     Args:
         name: The name of the file system.
@@ -61,7 +67,10 @@ async def with_added_volumes(mds: MdsClient, reported: ReportedState, name: str)
 
 
 async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedState:
-    """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found."""
+    """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found.
+
+    These exist on the storage daemons but were not in the backup, and wait for an administrator to adopt them.
+    """
     findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
     return replace(
         reported,

@@ -372,8 +372,8 @@ class RaftHost:
         peer = self._peers.known[head.source]
         if not messages and not peer.lost_ticks and self._peers.is_keepalive_due(peer, now):
             # The frame is a keepalive. Send our own now, which saves this process a separate wakeup. Skip this while
-            # the connection to the peer is down (`lost_ticks`): the extra tick would be the second without a
-            # connection, which makes the groups that the peer leads start their elections early although it is alive.
+            # our connection to the peer is down. `lost_ticks` counts the ticks without it, and at two, the groups that
+            # the peer leads start their elections early. An extra tick would cause that although the peer is alive.
             self._ticker.tick_now()
         for message in messages:
             self.engine.step(message, now)
@@ -507,9 +507,11 @@ class RaftHost:
         if (
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
-            # While the WAL is full, admit one proposal per group, so that its leader can detect a hung disk.
+            # `waiting_bytes` is the size of the group's unfinished proposals. While the WAL is full, still admit one,
+            # because a leader notices a hung disk only by an entry that does not become durable.
             or (engine.log.stalled and replica.waiting_bytes > 0)
-            # Keep a group's uncommitted entries small enough to be relocated, or they could fill the WAL.
+            # A group without a quorum keeps its uncommitted entries, and thereby old WAL segments. They must stay small
+            # enough to be relocated, that is, rewritten at the end of the WAL, or the WAL could fill up.
             or replica.waiting_bytes > engine.log.max_entry
         ):
             raise self._overloaded_error()

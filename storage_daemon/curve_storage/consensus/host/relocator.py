@@ -4,6 +4,10 @@ A group may need old entries even after a checkpoint: they may be uncommitted be
 be kept for a member that is receiving a snapshot. Rewriting them at the end of the WAL frees the old segments, which
 all groups share.
 
+A *checkpoint* syncs a group's state to its own files, after which the group normally no longer needs its applied
+entries. It still needs those after the index `releasable()`, and `needed_bytes()` is their size. A group's `raft` is
+None if its replica is damaged, and `installing` is set while a snapshot replaces the replica.
+
 A *blocker* is a group that needs one of the oldest segments. The entries that are kept for the receiver of a snapshot
 are *pinned*. The checkpointer calls `Relocator.run`, which takes the first of these steps that applies to each blocker:
 
@@ -266,8 +270,9 @@ class Relocator:
         raft = group.raft
         if raft is None or group.installing or host.engine.groups.get(group.id) is not group:
             return False
-        # While the WAL is full, `persisted_index` can lag behind the disk, because Raft is notified only together with
-        # entries that are still waiting for space. So wait only if a write is really outstanding.
+        # `persisted_index` is the last entry that Raft knows to be durable. While the WAL is full, it can lag behind
+        # the disk, because its notification is queued behind entries that wait for space. Waiting for it would then
+        # never end, so wait only if a write is really outstanding.
         if raft.persisted_index < group.log.last_index and (host.syncing or host.engine.log.unwritten):
             # The newest entries are not on disk yet.
             await asyncio.sleep(_RETRY_DELAY_SECONDS)

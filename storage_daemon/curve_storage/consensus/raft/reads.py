@@ -67,7 +67,9 @@ class LinearizableReads:
         self.lease_floor = 0
         """Only replies to messages sent after this time, in nanoseconds, extend the leader lease.
 
-        It is raised after a pause of the process, after hibernation, and by a leadership transfer.
+        It is raised after a pause of the process and after hibernation (an idle period without heartbeats), during
+        which another leader may have been elected unnoticed. A leadership transfer raises it to the transfer's
+        deadline, because until then the voters may elect the target despite their promise.
         """
         self.last_read_id = 0
         self.early: list[int] = []

@@ -162,7 +162,8 @@ class Replication:
                 progress.replicate()
         elif progress.state == PROBE:
             # The follower is reachable, and the probe may have been lost, so allow another. None is needed if the
-            # follower confirms that it has the entry before `next`.
+            # reply's `index`, the last entry that the follower acknowledges, is the one before `next`. `record_ack` has
+            # not ended the state PROBE in that case, because `match` was already there.
             progress.probing = False
             if progress.match == progress.next - 1 and message.index == progress.match:
                 progress.replicate()
@@ -175,8 +176,9 @@ class Replication:
     def after_snapshot(self, progress: Progress, index: int) -> None:
         """Resume replication after a snapshot up to `index`, or probe the member if the transfer failed (`index` is 0).
 
-        Probing starts no earlier than the log's base. A member that declined the snapshot has the entries there, but
-        does not know yet that they are committed.
+        A member declines a snapshot if its log already has the snapshot's last entry. `index` is then only the part of
+        its log that is known to match durably, which may end before the base. A probe at the base tests whether the log
+        suffices nevertheless. An earlier one is impossible, because those entries have been discarded.
         """
         if index:
             progress.active = self.clock.now

@@ -83,6 +83,7 @@ class AdaptiveLogWriter:
 
         An inline write is deferred with `call_soon`, so that pending messages to peers are sent first.
         """
+        # `payloads` is data that goes to files outside the WAL. It needs syncs of its own, and is not part of `size`.
         if self._latency.is_fast and batch.size <= _MAX_INLINE_BYTES and not batch.payloads:
             self._inline_batch = batch
             self._loop.call_soon(self.write_pending)

@@ -42,9 +42,9 @@ class _Budget:
     """What a mount may still write to one quota directory.
 
     Attributes:
-        granted: The `WriteBudgetReply.bytes` of the last query.
+        granted: The whole budget of the last reply. At most _MAX_BYTES_PER_QUERY of it are used before asking again.
         bytes, inline_bytes: What may be written before the next query.
-        small_files: The `WriteBudgetReply.small_files` of the last query.
+        small_files: Whether the last reply allowed small files to be stored inline.
         refused_until: The monotonic time until which writes are refused without another query.
     """
 
@@ -66,7 +66,10 @@ class WriteBudgets:
         self._budgets: defaultdict[int, _Budget] = defaultdict(_Budget)
 
     def staging_limit(self, quota_dir: int) -> int:
-        """Return how many uncommitted bytes the object store has room for in a quota directory."""
+        """Return how many bytes of a quota directory may be *staged*: acknowledged, but still only on the node's disk.
+
+        This is the last budget granted, so that the object store has room for them when they are uploaded.
+        """
         return self._budgets[quota_dir].granted
 
     async def take(self, inode: Inode, length: int, *, may_refuse: bool) -> None:
@@ -78,6 +81,7 @@ class WriteBudgets:
         """
         budget = self._budgets[inode.quota_dir]
         now = self._metadata.clock.monotonic
+        # The garbage that the worker has yet to free. Starting at the maximum makes the first reply set the deadline.
         reclaimable = MAX_INT64
         deadline = 0.0
         while budget.bytes <= 0:
@@ -138,6 +142,6 @@ class WriteBudgets:
         if allowed:
             budget.inline_bytes -= size
         if budget.inline_bytes < _MAX_INLINE_BYTES_PER_COMMAND:
-            # Make the next write ask for a new budget.
+            # The rest may not cover another command. Only `take` queries, so make its next call ask for a new budget.
             budget.bytes = 0
         return allowed

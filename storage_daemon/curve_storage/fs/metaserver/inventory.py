@@ -30,7 +30,11 @@ async def take_inventory(machine: MetadataStateMachine, request: InventoryReques
 
 
 async def describe_partition(partition: Partition) -> PartitionInventory:
-    """Return a partition with its live and its ended mounts. It has a record of every session that it ever had."""
+    """Return a partition with its live and its ended mounts.
+
+    The partition keeps a *session* record for every mount and maintenance process that has ever used it. The MDS adds
+    the live mounts that it lacks, and deletes the ended ones. It never registers maintenance sessions.
+    """
     mounts = []
     ended = []
     async for key, _ in cooperatively(consistency.iter_pairs(partition, keys.SESSION)):
@@ -39,7 +43,8 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
             continue
         if session.ended:
             ended.append(number)
-        # A mount that is silent but has not ended is in neither list.
+        # A mount that is silent but has not ended may or may not return. It is in neither list, so the MDS keeps
+        # whatever the backup says of it.
         elif sessions.is_alive(partition, number):
             mounts.append(number)
     stores = partition.get(keys.STORE_TABLE) or b""

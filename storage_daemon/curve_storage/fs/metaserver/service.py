@@ -16,6 +16,11 @@ and the command's quota directory *exceeds its limit*. The command's `WhenFull` 
 A *write lease* lets a mount change inodes locally and send its *journal* later. It is unrelated to the Raft lease,
 during which the leader is certain that no other leader exists. A *write budget* is the number of bytes that a mount may
 write before it asks again.
+
+Each metaserver tells the others how full its disk is in a number called its *notice*. *Pressure* is 0 until a disk is
+nearly full, and then rises to 100. A node's boot disk *lacks headroom* if more metadata would bring the kubelet close
+to evicting pods, which counts as full here. Only boot disks are reported: a follower with a disk of its own just pauses
+when that is full, and the others continue without it.
 """
 
 from __future__ import annotations
@@ -117,7 +122,10 @@ class MetaService:
         server.handle(MessageType.GET_LEADER, self._get_leader, scope="any")
 
     def _is_full(self, group: int) -> bool:
-        """Return whether this disk is full, or another member's lacks headroom. A follower cannot refuse an entry."""
+        """Return whether this disk is full, or another member's lacks headroom.
+
+        The leader must refuse commands on that member's behalf, because a follower cannot refuse a log entry.
+        """
         return self._store.full or pressure.LACKS_HEADROOM in self._notices(group)
 
     def _notices(self, group: int) -> list[int]:
@@ -179,6 +187,7 @@ class MetaService:
         payload = bytes(request.payload)
         command = decode_command(payload)
         sender = command.traits.sender
+        # ANY_MOUNT marks the commands that even a read-only mount may send.
         header = self._authorize(request, write=sender is not Sender.ANY_MOUNT)
         # Only the commands of administrators have no session.
         if (sender is Sender.ADMINISTRATOR) == bool(header.session):
@@ -196,11 +205,13 @@ class MetaService:
                 raise StoreReadOnly(
                     "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
                 )
+            # Such a command asks for a lease, without which the mount can continue.
             if when_full is WhenFull.DECLINE:
                 request.reply(b"", encode(Reply()))
                 return
-            # A quota directory that exceeds its limit may do so for good, so even a WAIT command fails there. The
-            # refusal goes through the log, so that the retry of an applied command still gets its cached reply.
+            # A quota directory that exceeds its limit may do so for good, so even a WAIT command fails there.
+            # RefuseGrowth replaces the command and fails with ENOSPC when it is applied. Going through the log lets the
+            # retry of a command that has already been applied get its cached reply instead.
             if when_full is WhenFull.FAIL or not is_full:
                 payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
@@ -255,6 +266,7 @@ class MetaService:
                 request.stop_counting()
                 machine.cache_holders(header).watch(header.session, query, lambda r: request.reply(b"", encode(r)))
                 return
+            # The mount's kernel may cache this reply, so record that the mount must be told when it changes.
             if header.cached:
                 machine.cache_holders(header).on_answered(header, query, reply)
             if isinstance(query, GetWriteBudget) and isinstance(reply, WriteBudgetReply):
@@ -282,8 +294,10 @@ class MetaService:
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
     def _watch(self, request: Request, header: RequestHeader, query: WatchLease) -> None:
+        """Answer the long poll in which the holder of a write lease waits for a *recall*, a request to release it."""
         name = header.filesystem, header.partition, query.lease
-        # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
+        # The changes in a journal have been acknowledged to applications, and cannot be rejected for lack of space. So
+        # recall the lease to keep the journal from growing. The 0 means that no particular inode is needed.
         if self._is_full(header.group) or self._exceeds_limit(header, query):
             self._recalls.recall(name, 0)
         self._recalls.watch(name, lambda ino: request.reply(b"", encode(WatchReply(recalled_ino=ino))))

@@ -113,6 +113,7 @@ class DirectoryStatistics:
         report: dict[str, DirectorySummary] = {}
         size = 0
         for directory in sorted(self._directories.values(), key=lambda each: -each.active_at):
+            # A directory that is in the trash or is being restored is not attached: it has no name in the root.
             if (record := directory.record) is not None and record.is_attached:
                 name = os.fsdecode(record.name)
                 entry = DirectorySummary.of(directory.statistics)

@@ -12,6 +12,10 @@ other tasks free space:
 
 A quota directory is *urgent* if its writes will soon have to wait for that work. *Tiering* moves unchanged files to the
 cold store. A *referral* is the entry of the root directory that assigns a name to another partition.
+
+The worker's *session* identifies it to the metaservers, as that of a mount does. Only while it lasts can the worker
+*commit* an uploaded object, that is, make it part of a file. A *partition_ino* is an inode number that stands for a
+partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.
 """
 
 from __future__ import annotations
@@ -104,6 +108,7 @@ class Maintainer:
         self._reported_totals: dict[int, PartitionTotals] | None = None
         self._unused_names: set[bytes] = set()
         self._directories: list[QuotaDirectory] = []
+        # The quota directories whose writes were refused at the last measurement, so that each is logged once.
         self._refused: set[int] = set()
         self._cluster = cluster
         self._session = session
@@ -114,6 +119,7 @@ class Maintainer:
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
+        # The quota directories whose writes may be waiting for the space of their deleted files.
         self._waiting: list[int] = []
         self._changed_at = cluster.clock.monotonic()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
@@ -187,6 +193,7 @@ class Maintainer:
     async def _exchange_totals(self) -> None:
         """Read what this partition uses, and tell it what the others use if that has changed."""
         metadata = self._session.metadata
+        # The size of the trash is costly to read, and only other partitions need it.
         query = DescribePartition(with_trash=len(metadata.partition_inos) > 1)
         own = (await metadata.query(self._partition_ino, query)).totals
         now = metadata.clock.monotonic()
@@ -197,7 +204,8 @@ class Maintainer:
             for number, (totals, read_at) in self._readings.totals.items()
             if number != self._number and now - read_at <= _TOTALS_TTL
         }
-        # A partition remembers only briefly that the store has refused another's objects, so repeat such a report.
+        # `refused_tenants` are the tenants (usually namespaces) whose objects the full store has just refused, which
+        # allows their trash to be purged. A partition remembers that only briefly, so such a report is repeated.
         is_due = others != self._reported_totals or any(each.refused_tenants for each in others.values())
         if is_due and len(metadata.partition_inos) > 1:
             await metadata.execute(self._partition_ino, ReportPartitions(others))
@@ -259,6 +267,7 @@ class Maintainer:
         )
 
     async def _collect_garbage(self) -> None:
+        """Collect batches until none is due (`deleted` is None). While a directory is urgent, keep polling instead."""
         while True:
             # Pacing ends as soon as the store is nearly full. Collecting early also needs little free space, because it
             # makes readers retry and can make a metadata dump unusable.
@@ -294,8 +303,8 @@ class Maintainer:
         metrics.SNAPSHOTS.labels(self._name).set(len(await snapshot_list.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
-        # An object is an orphan only if its session can no longer commit it. These two steps establish that for the
-        # failed uploads of this worker, and for those of crashed ones.
+        # An object is an orphan only if its session can no longer commit it. So report the oldest object that this
+        # worker may still commit, which gives up its earlier failed uploads, and end the sessions of crashed workers.
         await self._compactor.report_progress(self._partition_ino)
         await orphans.end_abandoned_sessions(self._cluster, self._session, [self._partition_ino])
         # One collection covers all partitions.

@@ -6,6 +6,13 @@ its preconditions again, and commits a single transaction.
 An *entry* is the record of a volume or directory. A deleted volume is in the *trash*, a special directory, and
 remembers its `original_path`. *Purging* gives it the status DELETING. It then cannot be recovered, but stays in the
 trash until `volumes.gc` has removed it.
+
+A volume's *holders* are the nodes or components to which it is attached. That of a *standby volume* is the replication
+which writes to it. A *session* exists for each client that has the volume open. A volume's *properties*, such as its
+sector size, describe its data and normally never change. Its *tenant* is the namespace of its PVC, or else its owner.
+
+A pool admits volumes by what they are *charged*, not by what they store (see `mds.pool_space`). `reserve_space` checks
+that a higher charge fits, and holds that space until the change has been committed.
 """
 
 from __future__ import annotations
@@ -170,6 +177,11 @@ class Namespace:
         encrypted: bool = False,
         properties: VolumeProperties = volume_properties.DEFAULT,
     ) -> EntryRecord:
+        """Create an empty volume, or return the one at `path` if it matches the request, as it does for a retry.
+
+        `restore` names the task and backup of an instant restore, which fills the volume while it is already in use. An
+        existing volume matches only if it is being filled by the same restore, or if neither has one.
+        """
         names = paths.split_new(path)
         pool = pool or DEFAULT_POOL
         paths.check_size(size, self._context.config, where=path)
@@ -320,8 +332,8 @@ class Namespace:
         """
         if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
             if force and deleted[-1].status != DELETING:
-                # Do not remove it by its former path: this may be a retry that referred to a later volume with the same
-                # path.
+                # Do not purge it by its former path. This may be the retry of a forced deletion of another volume that
+                # had the same path and is already gone.
                 raise FailedPrecondition(
                     "the volume that had this path is in the trash",
                     where=path,
@@ -355,12 +367,14 @@ class Namespace:
             changed = self.as_trashed(entry, where)
             if force:
                 changed = msgspec.structs.replace(changed, status=DELETING)
+            # This commits `changed`, and ends the volume's sessions in the same transaction.
             await self._sessions.drop_all(entry.id, changed)
             self._context.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
 
     def _check_no_snapshots(self, entry: EntryRecord, where: str) -> None:
         tables = self._context.tables
         for snapshot in tables.snapshots_of(entry.id):
+            # A hidden snapshot exists only for the volumes that share its data, so it is no obstacle.
             if not snapshot.hidden:
                 raise InUse(
                     f"cannot delete the volume: it has the snapshot {tables.snapshot_name(snapshot)}",
@@ -439,6 +453,7 @@ class Namespace:
             entry = self._reload(entry)
             if entry.parent != TRASH_ID:
                 return entry
+            # This includes a volume whose space has been given to another request, although it is not DELETING yet.
             if self._space.ledger.is_purged(entry):
                 raise FailedPrecondition(
                     "the volume is being permanently removed and cannot be recovered",

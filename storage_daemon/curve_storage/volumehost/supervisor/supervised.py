@@ -5,7 +5,8 @@ The keeper holds the descriptor of the FUSE connection, so that each new data pr
 A data process is replaced in one of two ways. In a *takeover*, it has died, and a new one continues its connection. In
 a *live upgrade*, the new one first opens the volume on *standby* while the old one still serves. To *adopt* a process
 is to supervise one that an earlier volume host has started. The *facts* of a connection are the parameters that FUSE
-has negotiated, which every later process needs.
+has negotiated, which every later process needs. The *warm spare* is a process that has already imported its code and
+waits for its arguments, which makes a takeover fast.
 
 Two rules explain most of the order of the steps. The kernel ends a connection for good when the last copy of its
 descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
@@ -111,7 +112,7 @@ class SupervisedProcess(ABC):
         spare: The warm spare of the program to run.
         directory: The directory for control sockets and the log.
         where: The name of the volume or mount in messages.
-        keeper_key: The name of the descriptor at the keeper, or an empty string if there is no FUSE connection.
+        keeper_key: The name of the descriptor at the keeper, or "" for a volume served by NBD instead of FUSE.
     """
 
     def __init__(
@@ -330,7 +331,8 @@ class SupervisedProcess(ABC):
             ]
         )
         if report.stage is WorkerStage.STANDBY and self.process is not None:
-            # Supervision pauses during an upgrade, so none is in progress, and nothing would ever end this standby.
+            # Only an upgrade sends `Go`, and none is in progress, because an upgrade suspends these pings. The process
+            # would never serve, so kill it and let the supervision loop start another.
             self.process.kill()
 
     def _supervise(self) -> None:
@@ -414,8 +416,9 @@ class SupervisedProcess(ABC):
             if descriptor is not None:
                 os.close(descriptor)
         if self._lacks_resend:
-            # Kernels before Linux 6.9 do not resend requests. The ID of a new request tells the new process which
-            # earlier requests were lost.
+            # Kernels before Linux 6.9 do not resend the requests that the dead process had read, so the new one must
+            # fail them, or they would hang. It finds their IDs by counting down from that of the next request, and this
+            # call makes sure that one arrives.
             try:
                 await probe("statfs", self._mount_point, deadline=PROBE_TIMEOUT)
             except CurveError as error:
@@ -480,8 +483,8 @@ class SupervisedProcess(ABC):
     async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
         """Start a new data process on standby, stop the old one, and let the new one serve.
 
-        The old process is first told to leave failed requests unanswered, so that the new one receives them again,
-        because the new one may fence it when it opens the volume.
+        Opening the volume may fence the old process, whose requests then fail although it is still serving. It is
+        therefore prepared first, so that it withholds those failures and the new process runs the requests again.
         """
         new = None
         try:

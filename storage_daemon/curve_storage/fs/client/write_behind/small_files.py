@@ -7,6 +7,11 @@ journal entry is sent to the metaserver.
 If the upload fails or takes more than five seconds, the entry is sent with the data inline. It cannot wait, because
 close() has already succeeded and other mounts may be waiting for the lease. For the next ten minutes close() uploads
 synchronously, so that applications see the object store's errors.
+
+A *lease* lets a mount change an inode locally and send the changes later from its *journal*, a file on the node. When
+another mount needs the inode, the lease is *recalled*, and the journal must be sent first. A *slice* is the record of
+one written range of a file. It either names objects or is *inline*, that is, contains the data itself. Slices of at
+most INLINE_LIMIT bytes are meant to be inline, and are not uploaded.
 """
 
 from __future__ import annotations
@@ -79,8 +84,8 @@ class SmallFileUploader:
         uploaded: dict[int, Slice] = {}
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT):
-                # Skip the upload during the cooldown. Otherwise a recovering process would wait for the timeout once
-                # per journal, while its other leases expire.
+                # Skip the upload during the cooldown. Otherwise a process that sends the journals of its predecessor
+                # would wait for the timeout once per journal, while its other leases expire.
                 for file_slice in slices if self._clock.monotonic() >= self._cooldown_until else []:
                     uploaded[file_slice.offset] = await self._objects.upload_inline(command.ino, file_slice)
         except (CurveError, OSError) as error:
