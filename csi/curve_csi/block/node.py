@@ -10,6 +10,9 @@ The kubelet *stages* a volume once on a node, which mounts its file system at th
 for each pod, which binds that mount to the pod's target path. A raw block volume (`block`) has no staged mount, and its
 device node is bound instead. The *publish context* is what the controller returned when it attached the volume at the
 MDS, including the epoch. `trim_gate` keeps the background fstrim away from a staging path while it changes.
+
+The *epoch* is a number that the MDS raises when it attaches the volume to another node. `devices` keeps each published
+raw block device open, so that a pod cannot free its number and then reach another volume that gets that number.
 """
 
 from __future__ import annotations
@@ -157,7 +160,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                     ) from error
                 raise
         elif not read_only:
-            # The volume is now used as a raw block device, so the marker of an interrupted mkfs is obsolete.
+            # Before mkfs, the driver writes a marker to the device that allows an interrupted mkfs to be repeated. The
+            # volume now gets raw data instead, so the marker is obsolete.
             await run_cleanup(blank_check.remove_marker(attachment.device), request.volume_id)
         return attachment
 
@@ -210,6 +214,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             kind,
             attributes.get("mkfsOptions", ""),
             read_only=read_only,
+            # A volume that has never been written need not be scanned in full to prove that it is blank.
             written=request.publish_context.get(WRITTEN) != "false",
             # Insist on the type only if it was requested, and not for a copy, which has the file system of its source.
             strict=bool(capability.mount.fs_type) and parameters.COPIED not in attributes,
@@ -332,7 +337,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         if request.volume_capability.access_mode.mode == Mode.SINGLE_NODE_SINGLE_WRITER:
             rule = "ReadWriteOncePod allows one pod at a time"
         elif request.publish_context.get(SHARED) == parameters.EXPLICIT:
-            # The pods of a node share one device, so one of them could not fence another.
+            # In this mode, the storage accepts writes only from the node that last asked for ownership. The pods of a
+            # node share one device, so one of them could not fence another.
             rule = "Explicit write ownership allows one pod on each node"
         else:
             return

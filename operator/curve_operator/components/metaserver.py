@@ -2,6 +2,9 @@
 
 A metaserver stores the inodes and directories of shared file systems. The module implements `base.Component`, and
 shares most of its work with the chunkservers through `replica_server`.
+
+A *claim set* is a group of metaservers that each have a PVC. The *storage nodes* are those of the chunkservers. A
+*slot* in the `layout` is one disk with the daemon that should run on it. The *worker* is the maintenance worker.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
             "metaserver.volumeClaimSets cannot be combined with host directories: remove metaserver.count, "
             "metaserver.nodes and metaserver.directory"
         )
+    # A daemon on a PVC that has a zone is confined to that zone, but is not kept off the nodes of the others. Only a
+    # separate zone for each replica then keeps the replicas apart.
     if zones < replicas and any(each.zones for each in claim_sets):
         reader.problems.append(
             f"metaserver.pool.zones {zones} would let two replicas in one zone share a node: set it to {replicas}, or "
@@ -143,6 +148,7 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def pool_of(desired: MetaserverSettings) -> CreatePool:
+    # With 0 copysets, their number grows with the metaservers. The last 0 sets no minimum scatter width.
     return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, 0, meta=True)
 
 
@@ -162,6 +168,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     )
     leaving = plan_scale_in(context.observed, disks, context.now, plan)
     if desired is None or create is None:
+        # Without metaservers, the component counts as serving and up to date, so that it holds up nothing.
         return Progress(True, True)
     if len(layout.metaservers) < desired.count:
         plan.wait_for(
@@ -169,6 +176,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
             "list them in spec.metaserver.nodes"
         )
     daemons = _replicas(context.settings, desired)
+    # `earlier` has the progress of the components that are started and upgraded before this one.
     blocker = "" if all(each.done for each in earlier.values()) else "the other daemons must be updated first"
     progress = daemons.plan_rollout(context, plan, layout.metaservers, leaving, blocker)
     pool = PoolSpec(

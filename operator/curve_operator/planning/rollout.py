@@ -110,9 +110,10 @@ def plan_rollout(
         why = unknown_state(name)
         # While it is unknown whether one daemon runs, no healthy one is restarted either.
         gate = why or gate
-        # Kubernetes can leave a running pod unready after its node recovers. Such a pod, whose containers are ready, is
-        # not updated while another workload is unready or restarting. Otherwise it is updated like a pod that is down,
-        # without regard to `gate`.
+        # A workload is not down if its state is unknown or it is in `serving`. There is also a doubtful case:
+        # Kubernetes can leave a pod unready after its node recovers, although its containers are ready (`runs`).
+        # Nothing reports that it serves, so it does not wait for `gate`. But it may be serving, so it is updated only
+        # while no other workload is busy.
         runs = any(map(containers_ready, pods(name)))
         if not why and name not in serving and not (runs and busy):
             plan.add(Apply(manifest, f"{name} is not running, so it is updated immediately"))
@@ -143,8 +144,9 @@ def has_same_template(live: Workload, desired: Manifest) -> bool:
 def _failure_domain(manifest: Manifest) -> str:
     """Return the workload's failure domain, whose members may restart together.
 
-    A domain is a node and zone. A node holds two replicas of a chunk only if its disks are in different simulated
-    zones.
+    A domain is a node and zone, because the replicas of a chunk are in different zones. The node alone is not enough:
+    a cluster with too few nodes divides the disks of one node among simulated zones. A workload that is not tied to a
+    node is a domain of its own.
     """
     annotations = manifest["metadata"].get("annotations") or {}
     zone = annotations.get(names.ANNOTATION_ZONE, "")

@@ -4,6 +4,8 @@ The result is a list of reasons, each with a stable code and a message that name
 The remedy is that of the diagnosis catalog, unless it depends on the object or its state. This module performs no I/O.
 
 The checks of the cluster as a whole are here. Those of disks, copysets and local pools are in `health_checks`.
+
+A *local pool* holds the local volumes, which have one replica. A *survey* is the result of examining all copysets.
 """
 
 from __future__ import annotations
@@ -114,6 +116,7 @@ class ClusterHealth:
                 "daemons of those disks"
             )
             return [HealthReason("metadata_lost", what, critical=True)]
+        # The MDS refuses requests once it knows that its records are outdated, as after a rollback of etcd.
         if context.state.refusal is not None:
             return [HealthReason("metadata_outdated", str(context.state.refusal), critical=True)]
         now = context.clock.monotonic()
@@ -155,6 +158,11 @@ class ClusterHealth:
 
 
 def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
+    """Report what a finished restore of the metadata has left for an administrator.
+
+    That is the problems that it has recorded in `tables.findings`, and the copysets that chunkservers have but the
+    metadata lacks, because they are newer than the backup and all their members were down during the restore.
+    """
     tables = context.tables
     if tables.findings:
         kinds = Counter(kind for kind, _ in sorted(tables.findings))
@@ -199,6 +207,8 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
 
 def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthReason]:
     tables = context.tables
+    # The last part of each disk is reserved for volumes that store no more than their size. `reserve.volumes` are those
+    # that snapshots have made larger. `check_local_pools` reports the local ones.
     blocked = [each for each in map(tables.entries.get, reserve.volumes) if each and not is_local_pool(each.pool)]
     if paths := [tables.path(each) for each in blocked]:
         yield HealthReason(
@@ -256,6 +266,7 @@ def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:
             "clock_wrong",
             f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. I/O "
             "is not affected, but each machine validates certificates with its own clock. " + remedy("clock_wrong"),
-            # A machine with only local disks affects no other pool. Any other disk makes this 0.
+            # A machine with only local disks affects no other pool, so the reason names a local pool. `local_pool_id`
+            # is 0 for any other disk, and the minimum of 0 then makes this a reason of the whole cluster.
             pool_id=min((local_pool_id(context, each.id) for each in disks), default=0),
         )

@@ -48,7 +48,8 @@ class VolumeState:
 
     Attributes:
         path: The volume's path at the MDS when it was attached.
-        epoch: The number by which the storage tells this attachment from earlier ones, or 0 for the current one.
+        epoch: The number by which the storage tells this attachment from earlier ones. With 0, the data process
+            uses whichever epoch the volume has at the MDS.
         size: The last known size in bytes, or 0 if no data process has reported it yet.
         properties: The volume's properties, such as its sector size. They are stored as the text that the MDS reports,
             so that those which this version does not know are preserved.

@@ -61,6 +61,8 @@ class _TlsTransport(asyncio.BufferedProtocol):
         self._inner = transport
         # With this limit, aiofastnet calls `pause_writing` as soon as the socket leaves any data untaken.
         self._inner.set_write_buffer_limits(high=0)
+        # The peer was verified against these certificate authorities. Have the connection aborted if one of them is no
+        # longer trusted.
         self._contexts.watch(self, self._authorities)
         self._protocol.connection_made(cast(asyncio.Transport, self))
 

@@ -3,6 +3,10 @@
 The session is renewed in the background and never blocks I/O: while the MDS is unavailable, I/O continues with cached
 information. If the MDS no longer has the session, it is reopened at the same epoch, which gives the writer a higher
 generation.
+
+The *epoch* rises each time the volume is attached to another node, and the *generation* each time it is opened for
+writing within an epoch. A chunkserver rejects a writer once it knows a higher pair, which *fences* that writer. The
+*token* proves to chunkservers that the MDS has granted access.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ class VolumeSession:
     """A client's session at the MDS for one open volume, which holds its fencing epoch and its access token.
 
     Attributes:
-        epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request.
+        epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request. Before the
+            session is opened, 0 asks for the current one.
         generation: Distinguishes successive sessions within an epoch.
         sn: The highest snapshot sequence number of the volume that the client knows. It rises with each snapshot. Every
             mutation carries it, so that a chunkserver can tell which snapshots were taken before the mutation.
@@ -68,6 +73,7 @@ class VolumeSession:
         self._mds = mds
         self._ref = mds_pb2.VolumeRef(id=volume_id) if volume_id else mds_pb2.VolumeRef(path=path)
         self.read_only = read_only
+        # The persistent ID of this machine, if it has one, because two machines may have the same node name.
         self._host = host
         self.shared_node = shared_node
         self._rights = mds_pb2.RIGHTS_READ if read_only else mds_pb2.RIGHTS_READ_WRITE
@@ -116,7 +122,8 @@ class VolumeSession:
             with_key=not self._id,
         )
         reply = await self._mds.namespace.OpenVolume(request, timeout=timeout)
-        # Only the first open fetches the key. A reopened session must still match the cipher that it has.
+        # Only the first open fetches the key, so that a reopen works even if the MDS lacks the master key that unlocks
+        # it. A reopened session must still match the cipher that it has.
         if request.with_key:
             self.cipher = VolumeCipher(reply.data_key) if reply.volume.encrypted else None
         elif reply.volume.encrypted != (self.cipher is not None):

@@ -107,6 +107,7 @@ class StoreAdmin:
         """
         lagging: set[int] = set()
         for partition_ino in self.metadata.partition_inos:
+            # The high bits of an inode number are its partition. Partition 0 has had the table since `commit`.
             if partition_ino >> INO_BITS:
                 await self.metadata.execute(partition_ino, SetStores(table))
             sessions = (await self.metadata.query(partition_ino, ListSessions())).sessions
@@ -136,8 +137,9 @@ class StoreAdmin:
         await store.prepare()
         await lifecycle.check_permissions(store, location)
         if not locations.server_of(location):  # An object server makes this check itself.
-            # Objects under the file system's prefix, or another marker, show that this is one of its stores. This
-            # store's own marker is accepted, because an interrupted call may have written it.
+            # The new location may be another address of one of the file system's stores. That shows in objects under
+            # the file system's prefix, or in another marker, since a marker contains its store's address. This store's
+            # own marker, or the start of it, is accepted, because an interrupted call may have written it.
             is_taken = await lifecycle.has_objects_without_marker(store)
             with suppress(NotFound):
                 is_taken = not marker.startswith(await store.get(MARKER_NAME, 0, len(marker)))
@@ -157,8 +159,8 @@ class StoreAdmin:
         """
         table = await self.load()
         entry = table.entry(store_id)
-        # A repeated call skips this, unless it names another target. It commits the unchanged table again, in case the
-        # MDS has not received it.
+        # A store is active while it is open or draining. For a running drain, this is skipped unless the call names
+        # another target. The unchanged table is then committed again, in case the MDS has not received it.
         if entry.phase is StorePhase.OPEN or (entry.is_active and target not in (None, entry.target)):
             status = await read_status(self.stores)
             if target is None:

@@ -11,10 +11,14 @@ partition's clock counts milliseconds, and only commands advance it.
 Two kinds of lease can block a command, whose sender then waits for the lease to end and tries again:
 
 - A *write lease* lets one mount change some inodes locally, and send the changes later as batches of its *journal*. A
-  conflict is raised as soon as the command reads such an inode. An expired write lease is *reinstated* to keep other
-  mounts away while its late journal waits for a read lease. See `ops.leases`.
+  conflict is raised as soon as the command reads such an inode. A journal that arrives after its lease has expired is
+  still applied, unless a command has touched one of its inodes since. If it must first wait for a read lease, the write
+  lease is *reinstated* to keep other mounts away meanwhile. See `ops.leases`.
 - A *read lease* lets mounts cache inodes. It blocks only changes, so it is checked after the command has run, when
   those are known. See `ops.read_leases`.
+
+A blocked command's reply describes the lease in `leased`, where `shared` means that it is a read lease. An *orphan* is
+an object that no file refers to, and that no session may still commit. The maintenance worker deletes those.
 """
 
 from __future__ import annotations
@@ -140,12 +144,14 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
 
     `wall` is the leader's wall-clock time in milliseconds. Errors of `stored` are propagated.
     """
+    # Every write lease causes a conflict, even the sender's own, because its journal must be applied first.
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_NO_LEASES)
     if isinstance(command, DropPartition):
         partition.state = PartitionState(dropped=True)
         # The range is deleted before the changes are applied, so the new state is the only key that remains.
         all_keys = (partition.prefix, keys.prefix_end(partition.prefix))
         return CommandOutcome(encode(Reply()), partition.changes(), ranges=(all_keys,))
+    # An import fills a partition from a dump of the metadata, in place of formatting it.
     if isinstance(command, ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
     # Formatting must not report success for the target of an import. Even if this partition has been imported
@@ -222,8 +228,10 @@ def _run_for_session(
             if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
-        # A reply is normally cached under the FUSE request ID, but must not be if another command with that ID will
-        # follow. A command without such an ID is cached under its own sequence number, which is always safe.
+        # A reply is normally cached under the ID of the kernel's FUSE request, by which the mount's next data process
+        # finds it after a crash. A conflict or a continuation is followed by another command with that ID, which must
+        # run. A conflict is therefore cached under the command's own sequence number, as is any reply without such an
+        # ID.
         if reply.leased is not None:
             session.cache_conflict(header, result)
         elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
@@ -386,9 +394,9 @@ def _execute_mount_command(
             fail(errno.ESTALE)
     if isinstance(command, MaintenanceCommand):
         return _execute_maintenance_command(partition, session, session_id, command)
-    # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
-    # that journal would be rejected. `InvalidateInodes` is exempt, because it is sent between the rejection of a
-    # journal and its release.
+    # Make the mount's own leases block the command even if they have expired, as long as their journals are
+    # outstanding. Otherwise it could touch one of their inodes, and the journal would be rejected. `InvalidateInodes`
+    # is exempt, because it is sent between the rejection of a journal and its release.
     if not isinstance(command, InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
     # A snapshot of several partitions briefly freezes them all, so that it sees them at the same instant.
@@ -397,8 +405,10 @@ def _execute_mount_command(
     # The mount was out of contact for so long that its staged writes are too old to be applied.
     if session.overdue and isinstance(command, Write):
         fail(errno.ETIME)
+    # A mount whose lock on the file was revoked must not overwrite the data of the next lock holder.
     if journaled.changes_content(command):
         locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
+    # The mount has reserved quota for this write in advance, so the growth is taken from that reservation.
     if isinstance(command, Write) and command.reserved:
         partition.reserving_session = session_id
     match command:
@@ -447,6 +457,8 @@ def _execute_mount_command(
             # The leader proposes this in place of a command for which a metaserver's disk has no room.
             fail(errno.ENOSPC)
         case RenewSession():
+            # Only the mount's registration and its periodic renewals set `limit`, the time that it may be out of
+            # contact. The others are sent for a single purpose, and leave the list of open sessions alone.
             if command.limit:
                 sessions.register_mount(partition, session_id, command)
             # Keep the deleted files that the mount still has open. `peek` tests that without recalling a lease.

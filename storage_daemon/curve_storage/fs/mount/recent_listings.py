@@ -1,8 +1,13 @@
 """Answer a repeated listing, and lookups of missing names, from a listing that the kernel has just received.
 
 `git status` lists each directory and then looks for a `.gitignore` in it, and the kernel caches neither. A listing is
-protected like the kernel's cached attributes of its directory (see `kernel_cache`), so it needs no lease. It is
 repeated without the attributes of its entries, which the kernel still has.
+
+A listing needs no lease to stay correct. The kernel caches its directory's attributes for CACHE_SECONDS, and during
+that time another mount's change completes only after this mount has received an invalidation (see `kernel_cache`). Any
+invalidation makes `is_current` false for all earlier listings. For this mount's own changes, the caller uses `forget`.
+
+A listing is read in *pages*. Each entry has a *position*, which rises through the listing, and 0 precedes them all.
 
 The kernel's own cache for listings is not used, because it notices a change only by the directory's mtime, which
 programs such as rsync restore.

@@ -85,6 +85,7 @@ async def create(
             taken.labels = dict(labels or {})
             snapshot = (await session.metadata.execute(ROOT_INO, CommitSnapshot(taken))).snapshot
     assert snapshot is not None
+    # The snapshot may be one that existed, or one that a concurrent call has named first.
     if snapshot.source != os.fsencode(source or ""):
         raise AlreadyExists(
             f"cannot create the snapshot {name!r}: a snapshot of /{os.fsdecode(snapshot.source)} has this name",
@@ -109,6 +110,7 @@ async def temporary(
         quota_dir = 0 if source is None else (await quotas.get(metadata, session.filesystem.name, source)).ino
         if quota_dir:
             await admission.check(metadata, session.filesystem.name, quota_dir, for_backup=for_backup)
+        # A quota directory lies in one partition, whose number is in the high bits of its inode number.
         partitions = [ino >> INO_BITS for ino in ([quota_dir] if quota_dir else metadata.partition_inos)]
         snapshot = Snapshot(secrets.randbits(63), "", os.fsencode(source or ""), 0, partitions)
         try:
@@ -165,6 +167,8 @@ class _Attempt:
     def _is_quiescent(self, state: PartitionState) -> bool:
         """Return whether a view was opened before the ban on leases and the freeze had expired."""
         capture = state.captures.get(self._snapshot.id)
+        # A lease in the source can only have been granted after the ban had expired. Its holder may have changes that
+        # the view lacks.
         if capture is None or any(capture.covers(lease.quota_dir) for lease in state.leases.values()):
             return False
         return not self._needs_freeze or state.clock < capture.frozen_until
@@ -179,6 +183,7 @@ class _Attempt:
             async for items in reader.pages():
                 await self._execute(view, AddSnapshotPage(self._snapshot.id, page, source.ino, items))
                 page += 1
+            # The root directory names a quota directory in a partition of which there is no view.
             if unknown := reader.partitions.difference(self._snapshot.partitions):
                 # This request makes the client reload the list of partitions for the next attempt.
                 await self._metadata.query(max(unknown) << INO_BITS, GetUsage())
@@ -194,6 +199,7 @@ class _Attempt:
         # Only partition 0 has files outside quota directories.
         found = [] if self._quota_dir or view.partition else [QuotaDirectory(0, b"", QuotaUsage())]
         async for pairs in view.read([(prefix, keys.prefix_end(prefix))]):
+            # A quota directory that is in the trash or is being restored is not attached to the root.
             found += [each for _, value in pairs if (each := decode_quota_dir(value)).is_attached]
         if self._quota_dir and not found:
             raise Aborted("the quota directory was deleted")
@@ -211,5 +217,6 @@ class _Attempt:
                 where=f"/{os.fsdecode(self._snapshot.source)}",
                 todo="Delete some of its files or snapshots, or free space on the disks of the metaservers",
             )
+        # ESTALE means that the capture is gone, because the snapshot was taken for abandoned and dropped.
         if reply.errno:
             raise Aborted("the maintenance session was out of contact for too long")

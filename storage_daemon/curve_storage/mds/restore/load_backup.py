@@ -122,7 +122,8 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
     assert tables.cluster is not None
     # An MDS that starts on an empty etcd makes up a cluster ID, so the ID of blank metadata means nothing.
     is_blank = not tables.pools and tables.restore is None
-    # If the backup of the wrong cluster was loaded, allow a second restore to correct that.
+    # If the backup of the wrong cluster was loaded, the disks do not report the ID in etcd. Believe them, so that a
+    # second restore can correct that.
     has_wrong_backup = tables.restore is not None and tables.cluster.cluster_id not in disks
     cluster_ids = disks if is_blank or has_wrong_backup else {tables.cluster.cluster_id}
     if context.config.cluster_id:
@@ -145,9 +146,11 @@ async def load(
     """Replace the metadata in etcd with the verified key-value `pairs` of a backup, and end the leadership term.
 
     `marker` is stored too. It makes the next MDS leader run the restore procedure before it serves requests. If `pairs`
-    is None (an in-place restore), only the marker is written. The term ends even if loading fails.
+    is None (an in-place restore), only the marker is written, so that the procedure updates the outdated records that
+    etcd already has. The term ends even if loading fails, because the records in memory may no longer match etcd.
     """
     state = context.state
+    # Fail all further requests and wait for the commits in flight, so that nothing else writes to etcd.
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
@@ -178,7 +181,10 @@ async def load(
 
 
 def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[EtcdRecord]:
-    """Return the counters and the feature level that must survive the restore, because they never decrease."""
+    """Return the counters and the feature level that must survive the restore, because they never decrease.
+
+    IDs below a counter's `reserved` may have been issued already, so the backup's lower value would issue them again.
+    """
     tables = context.tables
     if tables.cluster is None or tables.cluster.cluster_id != cluster.cluster_id:
         # The counters of another cluster, or of the blank one on an empty etcd, say nothing about this one.

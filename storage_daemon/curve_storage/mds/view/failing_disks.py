@@ -5,6 +5,8 @@ its chunkserver and forces leader elections.
 
 Disks that fail at the same time probably have a common cause, such as a controller, a storage array or the kernel.
 Draining all of them would leave no space to rebuild a disk that is really lost, so such failures are only reported.
+
+A chunkserver's `admin` state is READWRITE while it is in normal use. Setting it to PENDING starts the drain.
 """
 
 from __future__ import annotations
@@ -58,6 +60,8 @@ def is_failing(record: ChunkServerRecord) -> bool:
 
 def is_exempt_from_drain(record: ChunkServerRecord, now_ms: int) -> bool:
     """Return whether a repeatedly failing disk stays in use because other disks failed at the same time."""
+    # `record_failure` leaves a failing disk in READWRITE only for that reason. The list is pruned only by a new
+    # failure, so check that even its oldest one still counts.
     return is_failing(record) and record.admin == READWRITE and now_ms - record.disk_failures[0] < _WITHIN_MS
 
 

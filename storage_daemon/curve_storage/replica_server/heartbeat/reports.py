@@ -1,4 +1,10 @@
-"""Build copyset reports for heartbeats, and translate the MDS's orders into memberships. Performs no I/O."""
+"""Build copyset reports for heartbeats, and translate the MDS's orders into memberships. Performs no I/O.
+
+Each heartbeat of a chunkserver or metaserver reports the replicas whose `signature` has changed. The MDS replies with
+*orders*, such as to create a replica or to add a member. A *membership* lists a copyset's voters and learners, and its
+*epoch* starts at 1 and rises with each completed change. A replica has *halted* if it has stopped applying entries,
+because the next one needs a newer version.
+"""
 
 from __future__ import annotations
 
@@ -83,8 +89,8 @@ def signature(
 ) -> tuple[object, ...]:
     """Return the parts of a replica's status whose change must be reported to the MDS in the next heartbeat.
 
-    These are all reported values but the applied index. This must be cheap, because it may run for every copyset at
-    every heartbeat.
+    The applied index is left out and the size is rounded, because they change with every write. This must be cheap,
+    because it may run for every copyset at every heartbeat.
     """
     membership = status.membership
     return (

@@ -6,6 +6,14 @@ runs all tasks. `TermContext` lasts for one such period of leadership, and `Task
 Two limits apply to a task. Each transfer of data needs a *transfer slot* and is subject to the rate limit. A backup
 also needs an *upload slot* for as long as it buffers data. It holds that for one *turn*, which ends when it stores a
 *checkpoint*, the record of its progress in the backup target. See `slots` for how stuck work gives way.
+
+A backup or copy reads from a snapshot. Unless the request names one, the task has a *temporary* snapshot, which it
+deletes afterwards. To back up several volumes as of one instant, the CSI driver takes their temporary snapshots
+together, before the tasks exist. Such a snapshot is *reserved* for its backup.
+
+An *instant restore* makes its volume usable first, and copies the data afterwards. A read of data that has not been
+copied yet waits for a *fetch* from the backup. A backup stores its data in objects called *packs*, and lists it in
+*pages*.
 """
 
 from __future__ import annotations
@@ -84,6 +92,8 @@ class TermContext:
         self.term = term
         self.verifications = Verifications(table)
         self.transfers = TransferSlots(config.parallel_chunks)
+        # A backup whose request fails moves to a spare slot, which frees its own. If it is still failing when it begins
+        # its next turn, it queues for the retry slot. Failing backups therefore leave slots to the others.
         self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
         self.fetches = TransferSlots(MAX_FETCHES)
@@ -116,7 +126,9 @@ class TermContext:
     async def get_accepted_sealer(self) -> Sealer:
         """Return the `Sealer` that encrypts a new backup, after checking that the MDS accepts its active key.
 
-        Use it instead of the repository's, which may change at any time.
+        The active key is the one that the keyring selects for new data. The MDS has its own copy of the keyring, and
+        names the only key that may be used, or has no say if it has no keyring. Use the returned `Sealer` instead of
+        the repository's, which may change after the check.
 
         Raises:
             Unavailable: The MDS has not accepted the active key, which may have leaked or may be discarded.
@@ -159,6 +171,7 @@ class TermContext:
         if RESERVED_LABEL not in snapshot.labels or age < RESERVATION_SECONDS:
             return False
         await self.table.confirm_leadership()
+        # Only the active instance knows all tasks. A task that adopts a reserved snapshot records its name.
         return not any(task.snapshot == snapshot.name and not task.ended for task in self.table.tasks.values())
 
     async def delete_snapshot(self, volume_id: int, name: str) -> None:
@@ -277,6 +290,7 @@ class TaskRun:
 
     @property
     def temporary_snapshot_name(self) -> str:
+        # The name is that of the reserved snapshot, if the task has one.
         return self.task.snapshot or f"snapshotclone-{self.task.id}"
 
     async def take_snapshot(self) -> None:
@@ -289,6 +303,7 @@ class TaskRun:
             volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
             name=self.temporary_snapshot_name,
             labels={TASK_LABEL: self.task.id},
+            # This permits the snapshot even if those of the volume have reached their limit on space.
             for_backup=self.task.kind == "backup",
         )
         snapshot = (await self.context.mds.snapshots.Create(request)).snapshots[0]

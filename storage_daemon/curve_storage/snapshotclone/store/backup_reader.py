@@ -51,6 +51,7 @@ class BackupReader:
     def __init__(self, repository: Repository, index: Index, cache: PageCache | None = None) -> None:
         self.index = index
         self._repository = repository
+        # The kind of data and its position identify the corresponding page in another backup of the series.
         self._by_key = {(page.content, page.key): page for page in index.pages}
         self._cache = cache or PageCache(_CACHED_PAGES)
         self._others: list[BackupReader] | None = None
@@ -114,7 +115,10 @@ class BackupReader:
         return others
 
     async def check_known_damage(self) -> None:
-        """Raise Corruption if a piece in a pack that is known to be damaged is lost, without reading other data."""
+        """Raise Corruption if a piece in a pack that is known to be damaged is lost, without reading other data.
+
+        These are the packs that are missing, are truncated, or have been marked as damaged in the backup target.
+        """
         objects = await self._repository.list_objects(format.series_of(self.index.header.id))
         suspect = await self._repository.find_unusable(self.index, objects)
         if not suspect:

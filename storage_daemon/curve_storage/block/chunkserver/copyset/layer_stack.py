@@ -10,6 +10,8 @@ was cloned from, if it has one, and are zeros otherwise.
 
 Layers that no snapshot separates form a *tier*, which happens when a snapshot is deleted. Every view sees all of a tier
 or none of it. Changes always go to the lowest layer of a tier, so the others only shrink until they are gone.
+A background task moves their remaining blocks down. It also *flattens* clones: it copies the blocks that a chunk reads
+from its origin into the chunk's own file, after which the chunk has no origin.
 
 Sets of blocks are masks (see `block_bitmap`): integers in which bit `b` stands for block `b`.
 
@@ -83,7 +85,8 @@ class Layer:
 class Origin(NamedTuple):
     """The chunk and snapshot that a chunk was cloned from, and the clone's own sequence number at that time.
 
-    `flatten` is set once the chunk is to get its own copy of the blocks that it reads from that source.
+    Views before `sn` do not see the origin. `flatten` is set once the chunk is to get its own copy of the blocks that
+    it reads from that source.
     """
 
     chunk: int
@@ -142,14 +145,15 @@ class LayerStack:
     def record_change(self, sn: int, snapshots: Sequence[int]) -> None:
         """Record that the chunk's contents have changed while the volume's snapshot sequence number was `sn`."""
         if not self.versions or self.versions[-1] != sn:
-            # Of the earlier versions, keep only those that a snapshot still has.
+            # Of the earlier versions, keep only those that a snapshot still has. For example, with the versions 3 and 6
+            # and only snapshot 5, a change at 8 leaves 3 and 8. The version 0 needs no entry.
             self.versions = [*sorted({self.version(view) for view in snapshots} - {0}), sn]
 
     def version(self, view: int) -> int:
         """Return the snapshot sequence number that the volume had when this chunk last changed.
 
         Only changes that the snapshot with the number `view` contains count, or all of them if `view` is PRESENT.
-        The result is 0 if that change precedes all snapshots.
+        The result is 0 if `versions` has none, as for a chunk that has not changed since before its first snapshot.
         """
         position = bisect_left(self.versions, view + 1)
         return self.versions[position - 1] if position else 0

@@ -113,6 +113,7 @@ async def _fill(copyset: Copyset, file: int, offset: int, target: memoryview, re
     try:
         target[:] = await read(copyset, file, offset, len(target), repairer)
     except ChunkNotExist:
+        # A chunk that was never written has no file, and reads as zeros.
         target[:] = bytes(len(target))
 
 
@@ -133,15 +134,18 @@ def allocated_blocks(copyset: Copyset, places: list[tuple[int, int]]) -> int:
     """
     blocks = 0
     for file, mask in places:
+        # The places name a layer file only for blocks with data, but an ordinary file also for unwritten ones.
         blocks |= mask if is_layer(file) else mask & _written_blocks(copyset, file)
     return blocks
 
 
 def _written_blocks(copyset: Copyset, chunk: int) -> int:
+    # The chunk exists, but this disk lacks its file, so any block may have been written.
     if chunk in copyset.chunks.missing_chunks:
         return ALL_BLOCKS
     file = copyset.chunks.get(chunk)
     blocks = file.written_mask if file is not None else 0
+    # Deferred writes are committed, but are not in the file yet because the disk is full.
     for change in copyset.deferred.changes_of(chunk):
         blocks |= mask_of(change.offset, change.length)
     return blocks

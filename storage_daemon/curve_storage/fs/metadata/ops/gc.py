@@ -8,11 +8,13 @@ removes the garbage records.
 When space is short, the worker collects early. All garbage is then due, because a reader that misses an object reloads
 the slices. An unlinked inode is due as soon as every mount has reported its open files without it.
 
-A mount may be out of contact for so long that it has lost its locks. A quota directory whose deleted files hold up
-writes does not wait for its report, except for the files that it is known to have open. All other directories do.
+A *silent* mount, one that has been out of contact for so long that it has lost its locks, sends no such report. Early
+collection then goes ahead without it, but only in quota directories whose writers are waiting for the space of deleted
+files, and not for files that the mount is known to have open.
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
-immediately unless it is held for a dump.
+immediately. The exception is a *dump*, an exported copy of the metadata, which is usable only while its objects exist.
+It holds back all garbage that arises after it for some time, unless space is short.
 
 Two queues hold the pending work, each sorted by time: the UNLINKED keys for inodes, and the GARBAGE keys for slices.
 
@@ -64,7 +66,8 @@ _REMOVING: Final = -1
 def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) -> None:
     """Start or restart the period for which an unlinked inode is kept before garbage collection removes it.
 
-    The period runs on the partition's clock, which a mount cannot read, so the inode leaves its lease.
+    The inode leaves its write lease, under which a mount would change its own copy of it: the period runs on the
+    partition's clock, which a mount cannot read. `opened_by` has sessions that are known to have the file open.
     """
     if inode.last_open_time == _REMOVING:
         return
@@ -83,6 +86,7 @@ def _enqueue(partition: Partition, inode: Inode, openers: set[int]) -> None:
     The index lets `_closed_files` find the files of one quota directory whose removal frees space in the object store.
     The value of the UNLINKED key is the index key, or empty if there is none.
     """
+    # A small file may be stored inline, in the metadata, where its removal frees no objects.
     index_key = _index_key(inode) if inode.stored_bytes > INLINE_LIMIT else b""
     partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), index_key)
     if index_key:
@@ -175,8 +179,8 @@ def _closed_files(partition: Partition, quota_dir: int, start: int, end: int, si
     first, last = (keys.key(keys.UNLINKED_INDEX, quota_dir, time) for time in (start, end))
     for key, value in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
         _, time, ino = keys.unpack(key, 3)
-        # `open_unlinked` alone is not enough. Any mount that closes the file clears it, and a silent mount that still
-        # has the file open cannot set it again.
+        # `open_unlinked` says that some mount is known to have the file open, but that test is not enough. Any mount
+        # that closes the file clears it, and a silent mount that still has the file open cannot set it again.
         inode = partition.peek(ino)
         if inode is not None and not inode.open_unlinked and silent.isdisjoint(_openers(value)):
             yield keys.key(keys.UNLINKED, time, ino), key
@@ -194,7 +198,7 @@ def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSli
     """
     expired = max(0, partition.state.clock - partition.state.retention_ms)
     if early:
-        # This includes all garbage that has not been postponed.
+        # This includes all garbage that has not been postponed, even that which a dump holds back.
         before = _POSTPONED
         retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS)
     else:

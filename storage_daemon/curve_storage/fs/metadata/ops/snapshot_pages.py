@@ -7,7 +7,8 @@ A *slice* is the record of one written range of a file, and an *inline* one cont
 mount make changes that the metaservers do not have yet. The steps of a capture are:
 
 1. `begin` stops granting write leases. From now on, the slices that the source's files remove are kept.
-2. `quiesce` waits for the existing leases to end. If the snapshot spans partitions, it also *freezes* each of them.
+2. `quiesce` fails until the existing leases have ended, so that the snapshot lacks no change. If the snapshot spans
+   partitions, it also *freezes* each of them, which delays all changes, so that their views show the same instant.
 3. The client opens a point-in-time view of the metadata, and `resume` lets the writers continue.
 4. `add_page` stores what the client reads from that view.
 5. `end` releases the slices that were kept since step 1. Those that the snapshot needs now have references from pages.
@@ -66,6 +67,7 @@ def begin(partition: Partition, request: BeginCapture) -> Reply:
     if partition.get(keys.key(keys.DROPPED_SNAPSHOT, request.id)) is not None:
         fail(errno.ESTALE)
     state = partition.state
+    # Until this is set, the removal of a slice does not look for references from snapshots.
     state.has_shared = True
     state.captures[request.id] = Capture(request.quota_dir, no_leases_until=state.clock + _MAX_LEASE_BAN_MS)
     return Reply()
@@ -120,13 +122,15 @@ def end(partition: Partition, request: EndCapture) -> Reply:
     prefix = keys.key(keys.CAPTURED, request.id)
     found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
     for key, value in found:
-        # NOT_HELD marks a slice that was written after the point in time, and has no reference to release.
+        # Each key stands for a kept slice, except that NOT_HELD marks one that was written after step 3. The snapshot
+        # cannot contain such a slice, so it was given no reference.
         if value != sharing.NOT_HELD:
             sharing.release(partition, key[len(prefix) :])
         partition.delete(key)
     if request.drop and not found:
-        # A snapshot is abandoned when its session has ended in partition 0. That session may still be open here, and
-        # its delayed `begin` would start a capture that nobody ends.
+        # Partition 0 lists the snapshots, and counts one as abandoned when the session of the client that was taking it
+        # has ended there. That session may still be open here, and its delayed `begin` would start a capture that
+        # nobody ends.
         _mark_dropped(partition, request.id)
         found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
         for key, value in found:
@@ -166,7 +170,11 @@ def get_page(partition: Partition, query: GetSnapshotPage) -> SnapshotPageReply:
 
 
 def _resolve(partition: Partition, reference: InlineReference) -> TreeSlice:
-    """Return an inline slice from its record or from its file. Fails with EIO if neither has it."""
+    """Return the inline slice that a page refers to, with its data. Fails with EIO if that is lost.
+
+    A page stores only the slice's place and digest. The data is in the file, or in the record that counts the slice's
+    references.
+    """
     ino = reference.ino
     seq = reference.seq
     file_slice = (sharing.find(partition, sharing.key_of_inline(reference)) or fail(errno.EIO)).file_slice
