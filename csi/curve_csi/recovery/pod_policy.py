@@ -2,6 +2,15 @@
 
 A pod can leave a lost node only after all its volumes have been fenced, which means that the storage rejects that
 node's writes. Otherwise the old pod and its replacement could both write.
+
+The caller recovers a lost node in three steps, and each acts only on what has succeeded in the one before:
+
+1. It fences what `plan` lists, and removes the failures from the plan with `exclude_unfenced`.
+2. It deletes the pods that are still in the plan, and removes the failures with `exclude_undeleted`.
+3. It detaches the volumes and releases the mounts that are still in the plan.
+
+A *dead mount* is one that was fenced or released while its pod went on running, as on a node that has returned. A
+*broken volume* is one whose file system has failed. Both are repaired by deleting the pods, which mounts them again.
 """
 
 from __future__ import annotations
@@ -33,7 +42,7 @@ class Pod:
         mounted: Whether its kubelet has mounted all its volumes.
         terminating: Whether it is being deleted.
         stay_reason: Why it must not be moved off a lost node, or '' if it may be moved.
-        job: Whether a Job owns it.
+        job: Whether a Job owns it. The Job must then be told why the pod was deleted.
     """
 
     namespace: str
@@ -146,6 +155,8 @@ def _find_stay_reason(pod: kubernetes.Pod, owner: str, foreign: Sequence[str], p
 def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[str]) -> Plan:
     """Decide which volumes and file systems of a lost node to fence, and which of its pods to delete.
 
+    `volumes` and `filesystems` are those that the node has attached or mounted, whether or not a pod uses them.
+
     Nothing is fenced if only unmovable pods use it, so those pods continue when the node returns. However, all pods of
     a node share one mount of each file system, so an unmovable pod loses its mount if a movable one uses that file
     system too.
@@ -171,7 +182,9 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
 def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
     """Remove from a lost node's recovery plan the volumes and file systems that could not be fenced.
 
-    The pods that use them are not moved yet, and keep all their other volumes and mounts, so those leave the plan too.
+    The pods that use them are not moved yet. Their other volumes and mounts leave the plan too, even if they have been
+    fenced, so that nothing is detached from a pod that still exists.
+
     A pod in `recreated` stays there if any of its mounts was fenced successfully, because that mount is dead anyway.
     """
     waiting = [pod for pod in original.moved if pod.volumes & {*volumes} or pod.filesystems & {*filesystems}]
@@ -200,8 +213,10 @@ def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems
     """Return the pods whose kubelet has mounted something that the MDS considers fenced or released.
 
     Args:
-        pods: The pods of one node. They must have been listed before the other two arguments were fetched.
-        unopened: The node's volumes that have not been opened in their current epoch.
+        pods: The pods of one node. They must have been listed before the other two arguments were fetched. Otherwise a
+            pod that mounted its volumes in between would look dead.
+        unopened: The node's volumes that it has not opened since they were last attached or fenced. A pod that has
+            mounted one of them therefore still uses a device from before the fencing.
         filesystems: All file systems that the MDS lists as mounted on the node.
     """
     return [

@@ -1,4 +1,9 @@
-"""Read CurveReplications and the Kubernetes objects that they concern."""
+"""Read CurveReplications and the Kubernetes objects that they concern.
+
+A CurveReplication is the Kubernetes resource. For each one, the driver creates a *replication* of the same name in the
+snapshotclone service, which copies the volumes. A *drill clone* is a copy of a standby volume on which an application
+tests a failover.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,10 @@ def check_owner(resource: CurveReplication, labels: Mapping[str, str], installat
 
 
 def find_last_change(resource: CurveReplication) -> int:
-    """Return when the API server last changed a resource, in seconds since 1970, or 0 if that is unknown."""
+    """Return when the API server last changed a resource, in seconds since 1970, or 0 if that is unknown.
+
+    This serves as the time of a request that was written to the resource while no controller was running.
+    """
     times = [each.time for each in resource.metadata.managed_fields if each.time]
     return int(datetime.fromisoformat(max(times)).timestamp()) if times else 0
 
@@ -65,7 +73,8 @@ async def find_persistent_volume(kube: KubeClient, csi_id: str, labels: Mapping[
 async def mark_waiting(kube: KubeClient, claim: PersistentVolumeClaim) -> None:
     """Annotate a PVC as waiting for replicated data, so that it never gets an empty volume.
 
-    Nothing happens if a user has exempted the PVC, or if it has changed since it was read.
+    The annotation's value is the PVC's UID, so that it has no effect on a copy of the PVC. Nothing happens if a user
+    has exempted the PVC by setting it to "false", or if the PVC has changed since it was read.
     """
     if is_exempt(claim) or claim.metadata.annotations.get(AWAITS_DATA) == claim.uid:
         return

@@ -4,6 +4,9 @@ The *trust bundle* consists of the current CA, an `upcoming` one that does not s
 longer do. etcd reads the bundle only at startup. A new CA therefore goes into the bundle first, which restarts the
 members one at a time, and signs certificates only when all of them have restarted. If only the CA's Secret is lost, the
 CAs that the other Secrets still list become the retired ones of a new CA, and the same procedure follows.
+
+There are two certificates, one for the members and one for their clients. Each has a Secret of its own, which also
+holds a copy of the bundle as `ca.crt`. A *member* is one etcd instance.
 """
 
 from __future__ import annotations
@@ -48,12 +51,14 @@ def plan_etcd_ca(
         trusted = dict.fromkeys(pem for item in existing.values() for pem in split_pem(data(item, "ca.crt")))
         plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.is_parsable, trusted)), name))
         return
-    # The members' certificate is from a CA without a predecessor, and etcd does not answer. The members may then be
-    # running with a CA of which no trace is left, and a rolling restart cannot help.
+    # If all Secrets were lost, the new CA has no retired ones, and has signed the members' certificate at once. Members
+    # that still run with the lost CA then refuse the operator, so the state of etcd is not `known`. A rolling restart
+    # cannot help, so they are restarted together. Other outages also get here, but `_plan_restart` spares their pods.
     trusts_one_ca = tls.is_signed_by(data(existing[etcd.NAME], "tls.crt"), etcd_ca) and not etcd_ca.retired
     if trusts_one_ca and not observed.etcd.known:
         _plan_restart(observed, name, plan)
-    # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
+    # The upcoming CA becomes current only when all members trust it. With an expired CA no member becomes ready,
+    # however, so the rotation cannot wait for them then.
     expired = etcd_ca.current.certificate.not_valid_after_utc <= now
     awaits_restarts = etcd_ca.upcoming is not None and not expired and not members_trust(observed, etcd_ca)
     # A replacement after a leak, which `spec.credentials` requests, takes its own steps, so the rotation pauses.
@@ -66,7 +71,8 @@ def plan_etcd_ca(
     for component, sans in desired:
         cert = data(existing[component], "tls.crt")
         key = data(existing[component], "tls.key")
-        # A CA that has replaced a lost one must not sign before every member has restarted with it.
+        # A CA that has replaced a lost one must not sign before every member has restarted with it. While `known` is
+        # False, a certificate from a retired CA is therefore kept. One from the current CA needs no such exception.
         known = started or tls.is_signed_by(cert, etcd_ca)
         cause = (
             tls.renewal_reason(cert, step, sans, now, known=known) if cert and key else "the certificate does not exist"

@@ -15,6 +15,10 @@ Start reading at `SnapshotSender._run`. A transfer (`_transfer`) has three steps
 2. SNAPSHOT_PIECE, for each piece of the remaining data.
 3. SNAPSHOT_COMMIT. The receiver installs the snapshot, and replies with the log index that it has reached.
 
+The pieces come from the state machine's *source*, which describes the state at the log index `source.index`. A source
+that also streams the changes made during the transfer *advances* that index. The receiver then needs only the entries
+after the final index, which the commit tells it.
+
 Raft keeps two times for each member in its `Progress`: `active`, when it last replied, and `advanced`, when it last
 stored something. The addition of a new member (a learner) fails if either is too long ago.
 """
@@ -249,7 +253,8 @@ class SnapshotSender:
             log.info("snapshot sent", group=group.id, member=member_id, index=source.index, pieces=number)
             self._count_snapshot(group.id, member_id)
             return msgspec.msgpack.decode(done.meta, type=CommitReply).index
-        # The source could not keep up with the writes, perhaps because of the rate limit.
+        # The source could not keep up with the writes, perhaps because of the rate limit. Counting this attempt as a
+        # snapshot raises the limit for later ones.
         except Overloaded:
             self._count_snapshot(group.id, member_id)
             raise
@@ -405,8 +410,8 @@ class SnapshotSender:
     def _apply_pins(self, group_id: int) -> None:
         """Make the WAL keep a group's entries after its oldest snapshot in transit, so the receiver can catch up.
 
-        Such a pin is not restored once it has been dropped for lack of space: its first entries are gone, so the rest
-        is useless.
+        The WAL discards pinned entries if it runs short of space, which moves `base_index` past the pin. Such a pin is
+        ignored from then on: its first entries are gone, so the rest is useless.
         """
         group = self._host.engine.groups.get(group_id)
         if group is not None:

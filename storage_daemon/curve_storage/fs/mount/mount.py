@@ -4,6 +4,9 @@ A mount outlives its data processes. After a crash or an upgrade, the next proce
 from 1, and resumes from the mount's state directory on the node. That holds the *staged* writes, which have not been
 uploaded yet, and the *journals* of changes that were made locally under a lease and may not have been sent.
 
+A *lease* is a metaserver's promise that no other mount uses some inodes, or for a read lease, that none changes them.
+The metaservers know the mount as a *session*, whose ID is that of the mount. It is unrelated to the FUSE session.
+
 The calls come in this order: `open`, `take_over`, `attach_session`, then `finish` after an unmount or `release_leases`
 before a handover, and finally `close`. The *grant* has the mount's access token and encryption key.
 """
@@ -80,8 +83,12 @@ class FilesystemMount:
     ) -> FilesystemMount:
         """Register the mount with the MDS and get access to its file system.
 
-        `again` means that an earlier process has already served this mount. Raises CurveError, in particular NotFound
-        if the mount has been released since. If a master key is missing, a new mount fails with FailedPrecondition.
+        `again` means that an earlier process has already served this mount.
+
+        Raises:
+            NotFound: The mount has been released since.
+            FailedPrecondition: The MDS refuses the mount, for example a new one whose master key it lacks.
+            Unavailable: The MDS has accepted the mount, but cannot provide its encryption key at present.
         """
 
         # The grant calls this later to renew the token. The mount is registered by then, hence the default.
@@ -94,7 +101,8 @@ class FilesystemMount:
         try:
             grant.get_cipher()
         except FailedPrecondition as error:
-            # The mount is not lost. Its staged writes and journals must wait for the key.
+            # On FailedPrecondition the caller would give the mount up. Its staged writes and journals must instead wait
+            # for the key.
             raise Unavailable(error.what) from error
         # Only a new mount checks the store. A restarted process must resume even while the store is unavailable.
         if not again:
@@ -103,6 +111,7 @@ class FilesystemMount:
                 stores = grant.stores(cluster)
                 await stores.check(stores.table.regular[0])
             finally:
+                # This only closes the connections of the check. The grant opens new ones when it is used again.
                 await grant.close()
         return cls(cluster, grant, mount)
 
@@ -149,10 +158,11 @@ class FilesystemMount:
 
         Args:
             directory: The mount's state directory.
-            caches: The node's directory of retained caches.
+            caches: Where the node retains the disk caches of ended mounts. One of the same file system is reused.
             write_behind: Whether the mount acquires leases, under which it applies changes locally.
             read_leases: Whether the mount acquires read leases, under which it caches metadata.
-            mount_point: Where this process sees the mount. See `moved_directories`.
+            mount_point: Where this process sees the mount. It looks up paths there to make the kernel notice
+                directories that other mounts have moved (see `moved_directories`).
         """
         owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session, self.cipher)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
@@ -167,7 +177,8 @@ class FilesystemMount:
         )
         self._metadata.read_cache.enabled = read_leases
         self._metadata.read_cache.on_prefetched = filesystem.prefetch
-        # This precedes the recovery, because the kernel may still use replies from the leases that it releases.
+        # The recovery releases the leases of earlier processes, but the kernel may still cache replies that were given
+        # under them. The mount must therefore be ready to receive invalidations before the recovery starts.
         kernel_cache = KernelCache(filesystem, inherited=self._grant.generation > 1)
         self._remote.watch_invalidations = partial(kernel_cache.watch, self._remote)
         await self._recover_first_partition()
@@ -176,6 +187,8 @@ class FilesystemMount:
 
     async def _recover_first_partition(self) -> None:
         """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready.
+
+        To recover a partition is to send what the journals hold for it, and to release the earlier processes' leases.
 
         Waiting for all of them would let one unavailable partition block the mount. Each request waits for the recovery
         of its own partition.
@@ -193,7 +206,8 @@ class FilesystemMount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
-        # The metaservers keep their replies to earlier processes until nothing of those can be repeated any more.
+        # This process may repeat commands of an earlier one, for FUSE requests that the kernel resends and for
+        # inherited staged writes. The metaservers keep their old replies until the mount reports both as done.
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
 

@@ -1,8 +1,20 @@
 """The gRPC services for the cluster itself: topology, heartbeats, scheduling and administration.
 
 A chunkserver stores block data on one disk, and a metaserver stores file system metadata. Both register and report
-through the same calls. A copyset is a Raft group of them, whose key is its pool's ID and its own. `base` explains
-terms, and why some calls wait for a confirmed one.
+through the same calls. A copyset is a Raft group of them, whose key is its pool's ID and its own.
+
+A *term* is the period during which this instance leads the MDS, and `term` holds the services that exist for that
+period. etcd may be outdated when a term begins, for example if it was restored from a backup. Each disk therefore
+reports a *mark*, the newest state of the metadata that it has seen. The metadata is *confirmed* once the marks show
+that it is current. A call gets its term in one of three ways:
+
+- `_leadership.term()` does not wait for that. It serves calls that only show the state, and those that the
+  confirmation itself depends on, such as heartbeats.
+- `_confirmed_term` and `_run` wait, so that no change is based on outdated metadata.
+- `_term_for_client` also fails with a retryable error if etcd is empty, so that nodes wait for a restore.
+
+A *restore* here is one of the metadata. In the replies, an *operator* is a scheduler's running operation on a copyset,
+and has nothing to do with the Kubernetes operator.
 """
 
 from __future__ import annotations
@@ -78,6 +90,7 @@ class TopologyService(Service, rpc.TopologyServicer):
                 kind=request.kind,
             )
         )
+        # A new cluster has no data that a rollback to an older release would need, so it can use all features at once.
         if is_first:
             await term.run(term.feature_levels.raise_for_first_pool())
         await term.topology.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
@@ -264,7 +277,8 @@ class AdminService(Service, rpc.AdminServicer):
 
     async def ListKeys(self, request: pb.Empty, context: Context[Any, Any]) -> pb.KeyUses:
         term = await self._confirmed_term(context)
-        # The caller may remove a key that is reported as unused, so no later leader must begin to use it.
+        # The caller may remove a master key that is reported as unused. Store which key is active first, so that a
+        # later leader with an outdated keyring cannot begin to use the removed one.
         await term.run(term.key_rotation.record_active_key())
         return convert.key_uses(term.context)
 
@@ -277,7 +291,8 @@ class AdminService(Service, rpc.AdminServicer):
         await term.run(
             term.node_liveness.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context))
         )
-        # The new epochs must survive a loss of etcd. A local volume's only disks are on the fenced node.
+        # Fencing has given the volumes new epochs. Copy their records to the chunkservers, so that these survive a loss
+        # of etcd. That is impossible for a local volume, whose only disks are on the fenced node.
         entries = filter(None, map(term.context.tables.entries.get, request.volumes))
         await record_facts(term, [each.id for each in entries if not is_local_pool(each.pool)], context)
         # The caller evicts the node's mounts from their file systems itself, with these tokens.

@@ -7,6 +7,10 @@ committed. The volume cannot be used until `Clones.complete` has carried it out,
 A clone *shares* the data of its source snapshot until it is *flattened*, which copies that data. The segments that a
 rollback replaces are *held*: kept for the snapshots that include them.
 
+A volume's `sources` are the snapshots whose data it shares. Clones of clones form a *chain*, through all of which a
+read may have to go, so long chains are flattened automatically (see `admission`). The background task in
+`snapshots.cleaner` calls `continue_flattening`, and also `complete` if a request was interrupted.
+
 `sn` is a snapshot number. A volume's own `sn` is the number that its writes carry, and is above those of all its
 snapshots. A segment belongs to the snapshots from the number at which it was `born` until the one at which it `died`.
 A *cut* tells the copysets a volume's `sn` and its list of snapshots (`volumes.cuts`). The *facts* are the copy of its
@@ -83,7 +87,7 @@ class CloneTarget:
 
 @dataclass(frozen=True, slots=True)
 class _FlattenProgress:
-    """The chunks of a volume that still share data, and the highest number of them that this term has seen."""
+    """The chunks of a volume that still share data, and the highest number of them that this MDS leader has seen."""
 
     chunks_left: int
     total_chunks: int
@@ -201,7 +205,8 @@ class Clones:
             entry = await self._with_pending_clone(entry, snapshot)
             await self._namespace.insert(entry, parent, target.path)
         context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
-        # Flattening the source instead of the clone serves all of its clones, and frees the deleted volumes before it.
+        # If the chain has become long, flatten the source rather than the clone. That shortens the chain for all of its
+        # clones, and frees the deleted volumes earlier in the chain. `may_grow` limits the space of a deleted source.
         source = tables.entries[volume]
         if admission.needs_flattening(tables, source) and admission.may_grow(self._space.ledger, source):
             await context.state.commit(replace(source, flattening=True))
@@ -312,7 +317,8 @@ class Clones:
             entry = tables.entries.get(volume)
             if entry is None or (pending := entry.pending_clone) is None or entry.status == DELETING:
                 return
-            # From here on, a restore of the metadata completes the operation too.
+            # The facts include `pending_clone`. They are recorded before any copyset changes, so that a restore of the
+            # metadata completes the operation instead of finding half of it.
             await self._facts.record(volume, timeout)
             # In a rollback, the former writers of the old segments are fenced before those are replaced.
             entry = await self._attachments.fence(entry, timeout)
@@ -332,9 +338,10 @@ class Clones:
             async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
                 requests = _clone_requests(volume, pending, (sources[index] for index in indices))
                 await self._caller.request_all(MessageType.CLONE, requests, timeout)
-            # CLONE has allocated the chunks that have a source, which leaves the empty segments. After a restore of the
-            # metadata, all are allocated again with `pending.generation`, so that they supersede the chunks that the
-            # interrupted attempt may have left in other copysets.
+            # CLONE has allocated the chunks that have a source, so only the empty segments remain to be announced to
+            # their copysets. `pending.generation` is 0 unless the metadata was restored, which may have moved the
+            # source's chunks. All segments are then announced with that generation, so that they supersede the chunks
+            # that the interrupted attempt may have left in other copysets.
             remaining = (segments[index] for index in segments if pending.generation or index not in sources)
             await self._allocations.announce(volume, remaining, timeout, generation=pending.generation)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
@@ -344,7 +351,7 @@ class Clones:
     ) -> list[EtcdRecord]:
         """Return the missing records of these segments, in an order in which any prefix can be committed.
 
-        A segment that the snapshot lacks is replaced by an empty one.
+        In a rollback, a segment that the snapshot lacks is replaced by an empty one in the same copysets.
         """
         present = self._tables.segments_of(volume)
         born = chunk_ids.birth_of(pending.serial)

@@ -5,12 +5,13 @@ A snapshot is taken under its volume's lock, in four steps:
 1. The volume's new snapshot number is committed to etcd, with a pending cut of version v + 1 that lacks the snapshot.
 2. Every copyset commits a cut of version v that includes the snapshot.
 3. The snapshot's record is committed, and the cut is no longer pending.
-4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot.
+4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot. This is left to the caller.
 
 If the third step is never reached, the cleaner sends the pending cut, which removes the snapshot from the copysets.
 
 A *cut* is the versioned list of a volume's snapshots, which its copysets apply (`volumes.cuts`). It is *pending* while
 `sent_cut_version` is behind `cut_version`. The *facts* are the copy of its records in the copysets (`volumes.facts`).
+A cut goes to all copysets that hold a segment of the volume or of one of its snapshots (`copysets_with_layers`).
 
 Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
 Taking it therefore means raising the volume's number to s + 1. A *hidden* snapshot is one that users do not see,
@@ -218,7 +219,8 @@ class Snapshots:
     async def prepare(self, volume: int, *, skip_flush: bool = False, for_backup: bool = False) -> bool:
         """Prepare a snapshot: check the volume's limits, and ask its node to flush cached writes.
 
-        Return whether no earlier write can still be in a cache.
+        Return whether no earlier write can still be in a cache. The snapshot is taken either way, and records this as
+        `flushed`. With `for_backup`, fewer limits on space apply, because a backup deletes its snapshot when it ends.
         """
         # The volume is not locked, and may change while its space is measured, so it is checked again afterwards.
         await self._meter.check_limit(self._check_ready(volume), for_backup=for_backup)
@@ -232,7 +234,10 @@ class Snapshots:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
+        # If a restore of the metadata went on without some copysets, the volume's records may lack segments or
+        # snapshots.
         restore_findings.check_nothing_skipped(self._tables, "take a snapshot")
+        # Only the replication that holds a standby volume may take snapshots of it.
         if holder is None:
             standby.check_not_held(entry.holder, "take a snapshot, a clone or a backup of", where)
         elif entry.holder != holder:
@@ -322,6 +327,8 @@ class Snapshots:
         """
         entry = self._tables.entries[volume]
         if entry.sent_cut_version != entry.cut_version:
+            # The facts always precede a cut, so that a restore of the metadata never finds copysets that have applied a
+            # cut of which it has no record.
             await self._facts.record(volume, timeout)
             await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
 

@@ -17,6 +17,10 @@ The *holder* is the node or component to which a volume is attached. The *epoch*
 a copyset rejects tokens with an older one than it has committed. Within an epoch, the *generation* increases each time
 the volume is opened for writing, so 0 means that the epoch has had no writer. A *host* is the ID of a machine.
 `EntryRecord.hosts` lists those that have written during this attachment, with the current writer last.
+
+A *shared* volume is attached to several nodes, which `EntryRecord.shared` lists. All may read it, but only its *owner*
+may write: the one machine that has last acquired it, whose node is then the holder. Every change of the owner or of the
+nodes starts a new epoch. A *standby* volume is held by a replication, and cannot be taken from it even by force.
 """
 
 from __future__ import annotations
@@ -190,7 +194,10 @@ class Attachments:
     async def attach_shared(
         self, path: str, entry_id: int, *, node: str, explicit: bool, read_only: bool, timeout: float, by: str = ""
     ) -> EntryRecord:
-        """Attach a volume to a node, in addition to the nodes that share it. See `sharing.with_attachment`."""
+        """Attach a volume to a node, in addition to the nodes that share it.
+
+        With `explicit`, the node must ask for ownership before it writes, instead of acquiring it automatically.
+        """
         context = self._context
         entry = self._namespace.find_volume(path, entry_id)
         async with context.locks.hold(entry.id):
@@ -240,8 +247,9 @@ class Attachments:
             if holder is None:
                 standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
             self._context.on_event("volume_released", {"volume": entry.id, **_log_fields(entry.holder)})
-            # The holder knows the epoch and may still open the volume for writing with it. A generation other than 0
-            # marks the epoch as used, so that the next attachment starts a new one. A read-only holder needs no mark.
+            # Nothing is fenced until the next attachment, so the holder may still open the volume for writing with its
+            # epoch. A generation other than 0 marks the epoch as used, so that the next attachment starts a new one. A
+            # read-only holder needs no mark.
             generation = entry.generation or int(not entry.read_only_attach)
             return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
 
@@ -338,6 +346,7 @@ class Attachments:
                     todo="Attach it as a shared volume, or detach it from all nodes first",
                 )
             data_key = self._context.data_key_of(entry) if with_key else b""
+            # Record that the node uses its shared attachment. If the node is lost, only a used one has to be fenced.
             if (opened := sharing.with_opened(entry, shared_node)) is not entry:
                 entry = await self._store(opened)
             if write and host and entry.hosts[-1:] != (host,):
@@ -352,7 +361,8 @@ class Attachments:
         """Return the fencing epoch to validate for a client that opens a volume with `epoch`.
 
         This is normally `epoch` itself. It is the volume's current epoch if the client sent none, or if the epoch of
-        its attachment ended only because of a machine change or a restore.
+        its attachment ended only because of a machine change or a restore of the metadata. `attach_epoch` is then the
+        epoch at which the attachment began, and otherwise 0.
 
         For example, a volume is attached at epoch 5, and machine A writes to it. Machine B has the same node name and
         opens it, which starts epoch 6 and sets `attach_epoch` to 5. B may go on presenting 5. A is refused if it does,
@@ -398,7 +408,7 @@ class Attachments:
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
-            # A session ID is not proof of access, because anyone can construct one.
+            # A session ID is not proof of access, because anyone can construct one. A writer's begins with "w.".
             check_node(entry, node, write=session_id.startswith("w."))
             session = await self._sessions.renew(entry, session_id)
             return self._issue_token(entry, session)

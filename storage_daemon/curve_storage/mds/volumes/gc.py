@@ -6,7 +6,10 @@ A volume is not removed while it has snapshots, or while another volume shares i
 
 To *purge* a volume is to mark it as DELETING, after which it cannot be recovered. To *remove* it is to delete its
 chunks and records. An *early* purge is one before the retention time; `PoolSpace.early_purges` lists those that are
-due.
+due, and their space already counts as free. A *tenant* is the namespace or owner to which a volume is charged.
+
+Besides its current segments, a volume may have *held* ones, which a rollback has replaced but snapshots still include,
+and *freed* ones, which nothing uses any more. The chunks of all three kinds are deleted.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ class VolumeGarbageCollector:
             removing = {each.id for each in tables.deleting() if tables.is_removable(each)} - self.blocked.keys()
             if self._have_data_in(copysets, removing):
                 continue
+            # Try to free MIN_FREE_FRACTION of the full disks' capacity, from volumes that have data on them.
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * trash.MIN_FREE_FRACTION)
             capacity = self._space.installed_capacity(pool.name)
             helps = partial(self._have_data_in, copysets)
@@ -134,6 +138,7 @@ class VolumeGarbageCollector:
         context = self._context
         for volume in sorted(self._space.early_purges):
             entry = context.tables.entries.get(volume)
+            # `is_purged` is also true of a volume that has only been chosen, unless it has been recovered since.
             if entry is not None and self._space.ledger.is_purged(entry) and await self._namespace.purge_volume(entry):
                 context.on_event("volume_purged_for_space", {"volume": volume, "path": entry.original_path})
             self._space.early_purges.discard(volume)
@@ -162,9 +167,12 @@ class VolumeGarbageCollector:
         others = [*freed, *tables.held.get(entry.id, {}).values(), *tables.snapshots_of(entry.id)]
         async for records in batches(chain(segments.values(), others), MAX_CHANGES):
             await self._context.state.commit(delete=records)
+        # The copysets' copy of the volume's record (its facts) is deleted first, so that a restore of the metadata does
+        # not bring the volume back. The record in etcd goes last, so that an interrupted removal is repeated.
         async with self._context.locks.hold(entry.id), self._facts.removal(entry.id, CALL_TIMEOUT):
             present = self._context.tables.entries.get(entry.id)
             if present is not None:
+                # Sessions that do not fit into the transaction are left to expire.
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
                 await self._context.state.commit(delete=[present, *sessions])
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})

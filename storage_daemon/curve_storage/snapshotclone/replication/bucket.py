@@ -5,7 +5,8 @@ is sending, `data-NAME-CLUSTER/`. The *peer* is the other site.
 
 A *state* lists a site's recovery points, and may *offer* one whose changed blocks it has uploaded. The names of those
 objects start with the offer's ID. A *deposed* instance is one of this service that has lost its leadership. The store
-cannot fence it, so its writes may still arrive. The *sealer* encrypts and authenticates objects.
+cannot fence it, so its writes may still arrive. The *sealer* encrypts and authenticates objects. Its key is
+used only once the MDS has *accepted* it as the active one, because any other may have leaked or may be discarded.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class SharedStore:
         self._abandoned_at = context.clock.monotonic()
         self._accepted: Sealer | None = None
         """The sealer whose key the MDS has last accepted. It is kept so that not every write has to ask the MDS."""
+        # A transfer holds a slot while it has an object in memory.
         self._slots = TransferSlots(2 * context.config.parallel_chunks)
         self._rate_limit = TokenBucket(context.config.bytes_per_second, context.clock.monotonic())
         self.timeout = context.config.store.timeout if context.config.store else _STATE_TIMEOUT_SECONDS
@@ -213,7 +215,11 @@ class Bucket:
         return kept
 
     async def delete_received(self, offer: str) -> None:
-        """Delete from the store the changed blocks that the other site has uploaded for one offered recovery point."""
+        """Delete from the store the changed blocks that the other site has uploaded for one offered recovery point.
+
+        Normally the sender deletes them once this site's state acknowledges the point. This is for a store that is so
+        full that the state cannot be written.
+        """
         directory = self._data(self.peer)
         stored = await list_directory(await self.store.open(), directory, self.store.timeout)
         await self.store.delete(

@@ -52,7 +52,7 @@ class OfferedVolume(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         uid: Identifies the volume at both sites. Unlike `key`, it never passes to another volume.
         is_full: Its changes apply to an empty volume instead of the offer's base.
-        has_changes: It has objects.
+        has_changes: `Changes` objects were uploaded for it. If not, it equals the base, or is empty if `is_full`.
         key: The name by which the user identifies the volume at both sites, such as the name of its PVC.
         description: Text of the user, which is passed to the other site unchanged.
     """
@@ -109,13 +109,17 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         id: Chosen at random when the replication is created at this site.
         term: Raised by each promotion, so that two primaries can tell which one was promoted last.
-        last_number: The highest number that it has given to a point, even if it has lost that point.
+        last_number: The highest number that it has given to a point, even if it has lost that point. The other site
+            only compares its points with it, to tell whether it has received the last one.
         points: The complete points of which the site has snapshots.
-        incomplete: A newer point of a standby, of which snapshots are missing.
-        preserved: The last points whose contents it has kept in snapshots that only a user deletes, so that the
-            other site may overwrite its volumes.
+        incomplete: A standby's point that is newer than all `points`, but lacks the snapshots of some or all volumes,
+            for example because a volume was lost.
+        preserved: The last points that a forced demotion or promotion has given up. Their contents are kept in
+            snapshots that only a user deletes, so overwriting the volumes loses nothing.
         deleted_points: The points that it has had and no longer has. A standby lets its newest point be overwritten
             only if the sender lists it here or in `points`, which shows that the sender's data continues from it.
+        offer: The point that it has uploaded for the other site, if any.
+        damage: The object of the other site's offer that it could not read, if any.
         peer: The cluster ID of the other site, once it is known.
         problem: Why the site is failing, for the other site's status.
     """

@@ -2,7 +2,8 @@
 
 A *point* is a snapshot of all volumes at one instant (see `decide`). The sender uploads its changes since the *base*, a
 point that both sites have, and then describes them in an *offer*. A volume that is not in the base is sent as a *full
-copy*. Volumes are identified by UIDs, which are the same at both sites.
+copy*. Volumes are identified by UIDs, which are the same at both sites. A volume's *key* is the name by which the user
+knows it, and its *member* is its entry in this site's record of the replication.
 
 The changes of each volume travel as a chain of `Changes` objects. Each object is named after the offset at which it
 starts, and says where the next one does. If the receiver finds one damaged, it reports that in its state, and the
@@ -10,6 +11,8 @@ sender uploads it again.
 
 The receiver *marks* each volume at the MDS with what it contains: nothing (`Empty`), a point (`AtPoint`), or an offer's
 changes up to some offset. A later attempt continues from that mark.
+
+Each object is handled while holding a *slot*. All replications share the slots, which limit the memory in use.
 """
 
 from __future__ import annotations
@@ -77,8 +80,9 @@ class Transfer:
     async def send(self, order: Send, *, was_repaired: bool) -> Offer:
         """Upload the changed blocks of a recovery point, and return the offer that describes them to the other site.
 
-        Only objects that the store lacks or that are damaged are uploaded. If the offer `was_repaired` before, further
-        damage replaces the rest of that volume's objects, because a cause such as a retired key affects them all.
+        Only objects that the store lacks are uploaded, and the one that the receiver has reported as damaged, if any.
+        `was_repaired` means that this offer has had such a report before. All later objects of the damaged volume are
+        then replaced too, because a cause such as a retired encryption key affects them all.
         """
         local = self._local
         damage = order.damage
@@ -94,7 +98,8 @@ class Transfer:
                 check_keyring(local.context, snapshot.volume_path)
             _, key = point.label.volumes[snapshot.volume_id]
             member = local.record.active.get(uid)
-            # Snapshots can be compared only within one local volume, and the UID may have had another in the base.
+            # `base_sn` is the number of the snapshot to compare with, or 0 for a full copy. Snapshots can be compared
+            # only within one local volume, and in the base, the UID may have belonged to another.
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
@@ -148,7 +153,7 @@ class Transfer:
             aclosing(reader.chunks(base_sn, start)) as changes,
         ):
             async for batch in blocks.divide(reader, changes, start):
-                # A first batch that is empty covers the whole volume.
+                # A batch ends early only when it is full, so an empty one at offset 0 means that nothing has changed.
                 if not (batch.start or batch.written or batch.discarded):
                     return False
                 window.append(batch)
@@ -181,6 +186,7 @@ class Transfer:
         await local.save(replace(local.record, description=description).with_members(*members))
         # The other site's clock may be ahead, which must not give the point a negative age.
         taken_ms = min(offer.taken_ms, int(local.context.clock.wall() * 1000))
+        # With `is_held`, the MDS takes the snapshots only if all volumes are still marked as being at this point.
         await local.take_point(offer.point, taken_ms, members, is_held=True)
         # Now the volumes that the primary no longer sends can leave the replication.
         await local.retire_others(uids)
@@ -191,7 +197,8 @@ class Transfer:
         if local.content(member) == AtPoint(offer.point):
             return
         # A full copy replaces old data as it advances. If it emptied the volume first, a failover would have to write
-        # all of the last point again, for which there may be neither time nor room.
+        # all of the last point again, for which there may be neither time nor room. Only a full copy without objects,
+        # which stands for an empty volume, is applied by emptying it.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
         # Unless an earlier attempt can be continued, first give the volume the content to which the changes apply.
         if (offset := local.find_progress(member, offer.id)) is None:
@@ -200,7 +207,7 @@ class Transfer:
                     await local.revert(member, base)
             offset = 0
         while offered.has_changes and offset < offered.size:
-            # Each opening records the offset in the volume's holder, from where the next attempt continues.
+            # Opening the volume marks it with the offset, so it is opened again after every OBJECTS_PER_MARK objects.
             async with local.open_for_writing(member, make_receiving(offer.id, offset)) as volume:
                 for count in range(OBJECTS_PER_MARK):
                     async with self._bucket.store.hold_slot(self._state):

@@ -4,6 +4,10 @@ This lets the data of a large write reach the disk once instead of twice: the wr
 its checksums. `copyset.external_payloads` decides which writes qualify. The constructor runs on the event loop, and if
 it fails, the data simply goes to the WAL. `write` and `sync` run later in a thread, when the log record already omits
 the data, so their errors are reported as a loss of data.
+
+The entry is not committed yet, and may never be. Writing it in place is safe because only blocks that have never been
+written, or were discarded, qualify. They read as zeros until the entry is applied, which puts their checksums into the
+*checksum table* of the chunk file.
 """
 
 from __future__ import annotations
@@ -39,8 +43,8 @@ class ChunkPayloadWrite:
         direct: Whether to bypass the page cache if the file system and the alignment of `data` allow it.
 
     Attributes:
-        reference: The checksum of each block, as in the file's table.
-        sync_directory: Whether the file's name may not be durable yet.
+        reference: The checksum of each block, in the format of the checksum table. The WAL stores this instead.
+        sync_directory: Set by the caller if the file is so new that `write` must also make its name durable.
 
     Raises:
         OSError: The file cannot be opened, or there is no space.

@@ -1,5 +1,9 @@
 """Fetch a range of a slice from the object store or the chunkservers, and verify or decrypt it.
 
+A *slice* is one written range of a file. Its data is stored in consecutive objects of up to OBJECT_SIZE bytes. `start`
+and `end` count from the beginning of the slice. An encrypted slice is one *message*, with a cipher of its own, so
+`message` is None for a plain slice. A *direct* read is only a shortcut: if it fails, the caller reads from the store.
+
 Data can be verified only in whole units: a plain slice has a checksum for each piece of PIECE_SIZE bytes, and an
 encrypted one has an authentication tag for each ENCRYPTION_UNIT. Reads are therefore widened, and trimmed afterwards. A
 direct read needs *tickets*, which are permissions that the object server signs (see `objectstore.direct_reader`).
@@ -78,6 +82,7 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
         return None
     loop = asyncio.get_running_loop()
     started = loop.time()
+    # This is the index of the object within the slice, not a block of 4 KiB.
     block = start // OBJECT_SIZE
     name = objects.name(ino, block)
     message = stores.cipher_of(file_slice)
@@ -120,6 +125,7 @@ async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start:
         before, after = found.checksum_before, found.checksum_after
         if is_range_intact(file_slice.objects.checksums, file_slice.length, offset, data, before, after):
             return data[start - offset : end - offset], len(data)
+        # The tickets have led to wrong data, so do not use them for the next read.
         reader.drop_tickets(name)
     return None
 

@@ -8,6 +8,9 @@ snapshot's objects (see `sharing`). Otherwise the caller has already copied them
 
 A restore is one `begin`, an `add_items` for each page of items, and then `finish` or `abort`. An item is an inode with
 its first name, a further hard link, an extended attribute, or a *slice*, the record of one written range of a file.
+
+A restore belongs to the *session* of the client that runs it. If that ends first, the cleanup of snapshots finds the
+restore with `list_abandoned` and aborts it.
 """
 
 from __future__ import annotations
@@ -81,6 +84,7 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
                 fail(errno.EINVAL)
             _create_inode(partition, top, item, get_inode(item.parent) if item.index else None)
             restore.created += 1
+            # A new file has no slices yet, so it is charged only the total length of its preallocated ranges.
             size += overlap(item.preallocated)
             files += 1
             continue
@@ -119,7 +123,8 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
     partition.mark_changed(inode)
     if parent is None:
         inode.parent = ROOT_INO
-        # The directory has no name and no limits until `finish`. `filled_at` is in nanoseconds.
+        # The directory has no name and no limits until `finish`. Its files keep their original times, so `filled_at`
+        # records when the restore began, converted from milliseconds to nanoseconds.
         partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage(), filled_at=partition.state.wall * 10**6))
     else:
         directories.restore_entry(partition, parent, item.name, inode)
@@ -157,6 +162,7 @@ def finish(partition: Partition, request: FinishRestore) -> Reply:
     quota_dir.usage.max_bytes = request.max_bytes
     quota_dir.usage.max_files = request.max_files
     partition.store_quota_dir(quota_dir)
+    # If a directory whose objects this one borrows is deleted, what its snapshots keep may count towards this one.
     successors.register(partition, quota_dir)
     partition.delete(keys.key(keys.RESTORE, request.ino))
     return Reply()
@@ -167,6 +173,7 @@ def abort(partition: Partition, request: AbortRestore) -> Reply:
     key = keys.key(keys.RESTORE, request.ino)
     if partition.get(key) is not None and (quota_dir := partition.get_quota_dir(request.ino)) is not None:
         partition.require_no_leases(request.ino)
+        # Return the usage to the file system's quota now. The garbage collector removes the contents later.
         partition.charge_quota(partition.inode(request.ino), -quota_dir.usage.bytes, -quota_dir.usage.files)
         quotas.destroy(partition, request.ino)
     partition.delete(key)
