@@ -6,7 +6,15 @@ the lost node.
 
 To fence a node is to make the storage reject its writes, so that its pods can safely start elsewhere. The steps are:
 fence the volumes and file system mounts, taint the node, delete the pods, delete the VolumeAttachments, and release the
-mounts at the MDS. `pod_policy` decides which volumes and pods are included.
+mounts at the MDS.
+
+`pod_policy` makes a *plan*, which lists the volumes and file systems to fence, and sorts the node's pods:
+
+- `moved` pods are force-deleted, so that they start on another node.
+- `left` pods stay, for example because they have a local volume or belong to a DaemonSet. What only they use is not
+  fenced, so that they continue if the node returns.
+- `recreated` pods are among those that stay, but lose their mount, because all pods of a node share one mount of each
+  file system. They are deleted gracefully, so that their owners replace them.
 
 A node counts as lost only if two independent signals agree: the MDS has had no heartbeat from it for `after` seconds
 (`silent_ms`), and its kubelet has stopped or its Node is not ready or gone. Nothing is fenced while so many kubelets
@@ -150,6 +158,8 @@ class LostNodeRecovery:
         node = await objects.node(name)
         if node is not None and node.is_ready and not self._kubelets.has_stopped(name):
             return False
+        # Most kubelets must have been seen to renew their Leases. That is not yet so just after the polling has begun,
+        # which is not worth an event.
         if not self._kubelets.is_trustworthy:
             if self._kubelets.is_mass_outage and node is not None:
                 await objects.record_event(
@@ -181,6 +191,8 @@ class LostNodeRecovery:
             mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         # Fencing may have failed for everything, so the plan is tested again.
         if plan.volumes or mounts or plan.moved or plan.recreated:
+            # The taint comes first, or replacement pods could be scheduled on this node while it still counts as ready.
+            # It records the version of the Lease, so that it can be lifted once the kubelet renews that.
             await objects.taint_node(name, self._kubelets.version(name))
             # Only pods whose storage has been fenced are left in the plan.
             to_delete = [*plan.moved, *plan.recreated]
@@ -189,6 +201,7 @@ class LostNodeRecovery:
                 plan, [pod for pod, done in zip(to_delete, deleted, strict=True) if not done]
             )
             await self._record_events(name, plan)
+            # Kubernetes would wait six minutes for the kubelet to report that it has unmounted the volumes.
             await objects.mark_not_in_use(
                 name, [inventory.handle(each) for each in held.volumes if each.id in plan.volumes]
             )

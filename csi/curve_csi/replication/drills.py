@@ -3,7 +3,18 @@
 A drill clones the newest point: the snapshots of all replicated block volumes that the primary took at one instant.
 Shared PVCs are restored from their backups. The drill ends when its namespace is deleted.
 
-A clone waits in `DIRECTORY` until its PVC takes it over. From then on, it is deleted with that PVC.
+The steps are:
+
+- `start` makes a clone in `DIRECTORY` for each block PVC. It returns the drill's status, which has an entry in the
+  state Reserved for each PVC. It creates no PVCs.
+- The kubectl plugin creates PVCs with the same names in the drill's namespace. The driver's CreateVolume (see `guard`)
+  finds their entries, and restores the backup or moves the clone out of `DIRECTORY`.
+- `follow` sets the entry to Bound, and makes sure that the copy is deleted with its PVC.
+- `sweep` deletes the clones that are still in `DIRECTORY` after their drill has ended.
+
+`site` is the snapshotclone service's record of the replication. An entry has `volume` for a block PVC, and `shared` and
+possibly `backup` for a shared one. An *installation* is one deployment of the CSI driver, of which several can use the
+same Curve cluster.
 """
 
 from __future__ import annotations
@@ -65,7 +76,8 @@ class Drills:
         return Drill(namespace=namespace, uid=uid, time=format_time(site.last_point.taken_ms), claims=copies)
 
     async def _clone(self, uid: str, volume: pb.ReplicatedVolume) -> str:
-        # The number 0 would clone the present contents, which may be between two points.
+        # `sn` is the number of the volume's snapshot in the newest point, or 0 if it has none. The number 0 would clone
+        # the present contents, which may be between two points.
         if not volume.sn:
             raise NotFound(f"the newest replicated state has no snapshot of the PVC {volume.key}")
         name = f"{uid}-{volume.volume_id}-{volume.sn}"
@@ -104,6 +116,8 @@ class Drills:
         handle = volume.handle
         is_restored = await self._backend.cluster_id() in handle and handle.endswith(claim.uid)
         has_drill_data = handle == entry.volume if entry.volume else is_restored
+        # A PVC is exempt if a user has annotated it as not needing replicated data. Its volume may then have other
+        # data, which must not be deleted with the drill.
         if claims.is_exempt(claim) or not has_drill_data:
             return entry.model_copy(update={"message": f"it is bound to {name}, which does not have the drill's data"})
         changes = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}

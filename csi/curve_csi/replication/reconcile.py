@@ -2,8 +2,13 @@
 
 The snapshotclone service moves the data between the primary site and the standby. In this module, `site` is the
 service's record of the replication, and `before` is the status that the previous round wrote. A request is a promotion,
-a demotion or a failover drill that a user has put into that status. `claims` decides the state of each PVC, and
-`requests` the next step of a request.
+a demotion or a failover drill that a user has put into that status. It goes from New through Preparing (its
+preconditions are checked) and Applied (the service is changing the role) to Done or Failed. `requests` decides each
+step.
+
+The status has an *entry* for each PVC, whose state `claims` decides. The states that matter here are Bound (it has the
+replicated data), Conflict (it has other data, or cannot use them) and Releasing (it was deleted, but it or its
+PersistentVolume still exists).
 
 A *round* is one call of `Reconciler.reconcile`. `site.role` is the role now and `before.role` the role in the previous
 round, so they differ in the first round after a change. `before.role` is empty for a new resource.
@@ -123,11 +128,14 @@ class Reconciler:
             last_sync_time=format_time(site.last_point.taken_ms) if site.HasField("last_point") else None,
             last_sync_bytes=site.last_point.uploaded_bytes,
             claims=await self._with_backups(entries, site, before),
+            # These are the snapshots of writes that a failover has abandoned, and the volumes that the primary no
+            # longer replicates.
             diverged=[f"{each.path}@{each.name}" for each in site.diverged],
             retained=[each.path for each in site.retained],
             drills=[drill for each in before.drills if (drill := await self._drills.follow(each))],
             request=before.request,
         )
+        # The admission policy lets only these unbound PVCs, which expect no replicated data, bind to any volume.
         status = status.model_copy(update={"ordinary_claims": claims.list_ordinary_claims(status, observed)})
         problem = ""
         try:

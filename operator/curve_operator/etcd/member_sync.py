@@ -5,8 +5,18 @@ start without data. That last field, `start`, is "new" to bootstrap etcd, "exist
 member has run: it would otherwise return without the votes and entries that it has acknowledged.
 
 A *learner* is a new member that does not vote yet. A *former* member has been removed, but its data still exists. If it
-is `kept`, that data is not cleaned up. A *shunned* node is avoided because a member has failed to join on it.
-`member_list` explains all fields. This module performs no I/O.
+is `kept`, that data is not cleaned up. A member is `seen` once etcd has reported it as started. A *shunned* node is
+avoided because a member has failed to join on it.
+
+An administrator can replace all members in two ways:
+
+- The `etcd-members` annotation lists the members of a deleted cluster, whose data a recreated resource should adopt.
+  `told` is the hash of the annotation that has been applied.
+- After a loss of quorum, a confirmation token has etcd recreated empty. `origin` is the last token that was used.
+
+`observed.etcd.known` means that a quorum has confirmed etcd's membership, whereas `statuses` has every member that
+responds, even without a quorum. `status.pool_created` shows that the MDS has stored a pool, so etcd has worked before.
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -83,9 +93,10 @@ def sync_members(context: EtcdContext) -> MemberList:
     if settings.etcd.external:
         return MemberList()
     membership = member_list.load_or_rebuild(settings, observed)
-    # Start from the initial members unless something shows that etcd has been deployed. A resource restored from a
-    # backup has no status, and may be created before its StatefulSets, so a member that was seen running counts too. It
-    # does not if a new `etcd-members` annotation asks for other members (see `data_adoption`).
+    # Start from the initial members unless something shows that etcd has been deployed: a pool, a StatefulSet, or a
+    # member that was seen running. The last is for a resource that is restored from a backup, which has no status and
+    # may be created before its StatefulSets. It does not count if a new `etcd-members` annotation asks for other
+    # members (see `data_adoption`).
     is_annotation_applied = member_list.annotation_hash(settings) in ("", membership.told)
     has_run = any(each.seen for each in membership.members) and is_annotation_applied
     if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
@@ -194,7 +205,9 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     # The pod is pending until the node with its volume is schedulable, and that node is unknown.
     if not context.uses_host_paths and node is None:
         cordoned = any(each.unschedulable for each in context.observed.nodes)
-    # The timeout starts again when the cordon changes, and never runs from before the current quorum formed.
+    # A cordon suggests maintenance, for which `next_change` may allow a longer timeout. The time starts again when the
+    # cordon changes, or a member would be overdue as soon as its node is uncordoned. It also never runs from before the
+    # current quorum formed.
     since = member.down_since if cordoned == member.cordoned else None
     since = min(max(since, _quorum_since(context, membership) or since), context.now) if since else context.now
     return replace(member, down_since=since, cordoned=cordoned)

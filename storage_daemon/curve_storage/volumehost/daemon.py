@@ -8,6 +8,13 @@ During a rolling update, a node has two volume hosts. The *active* one holds the
 mounts. The other is on *standby*, and only tries to get the lock. A host *steps down* by releasing the lock without
 exiting. `hand_over` is the number of seconds for which a stopping host waits for its successor, and 0 turns handovers
 off.
+
+A handover takes these steps, in which the two hosts communicate only through file locks (`ActiveHostLock`):
+
+- The new host finds the lock taken, and sets a flag that requests it.
+- The old host sees the flag, finishes its operations and steps down. Its data processes continue to serve.
+- The new host gets the lock, and replaces those *inherited* processes. Only then does its pod become ready.
+- Kubernetes deletes the old pod, whose host has no data processes left and exits at once.
 """
 
 from __future__ import annotations
@@ -94,7 +101,9 @@ class VolumeHostDaemon:
                 await self._run_active()
             else:
                 await asyncio.sleep(_POLL_INTERVAL)
-            # A host that has stepped down does not ask for the lock again, or two hosts would keep taking turns.
+            # A host that has stepped down takes the lock if it is free, but does not request it, or two hosts would
+            # keep taking turns. The exception is in `try_acquire`: it does if the active host has announced that it is
+            # leaving.
             is_active = not self._should_exit() and self._active_lock.try_acquire(request_handover=not self._was_active)
         await http.stop()
         _log.info("the volume host has stopped", data_processes=len(self._children()))
@@ -111,7 +120,8 @@ class VolumeHostDaemon:
             return None
         if host is None:
             if self._active_lock.holder_refuses_handover:
-                # The active host never steps down. Only its deletion, which this readiness allows, frees the lock.
+                # The active host runs without `hand_over`, and never steps down. Only its deletion, which this
+                # readiness allows, frees the lock.
                 return None
             return "waiting for the previous volume host to step down"
         if host.keeper_problem or not self._started:

@@ -68,6 +68,8 @@ async def apply_plan(
     name = observed.resource.name
     namespace = observed.resource.namespace
     current = await kube.get(CurveFilesystem, name, namespace)
+    # The plan is for a resource that has been deleted or replaced since. Reporting a change has it reconciled again
+    # soon.
     if current is None or current.uid != observed.resource.uid:
         return [], True
     errors = []
@@ -118,7 +120,8 @@ async def apply_plan(
             )
             errors.append(f"{title}: {error}{hint}")
             # No later call depends on these. After any other failure the rest is skipped, because it may rely on this
-            # call: a file system must not be deleted, for example, before its volume is labelled accordingly.
+            # call. For example, the volume of an object server is labelled as DELETED before its file system is
+            # deleted. Without that label, the next reconcile would take the missing file system for lost data.
             if isinstance(call, (ExtendVolume, AddStore, DrainStore)):
                 continue
             return errors, changed

@@ -1,8 +1,12 @@
 """Encode and decode RAFT_BATCH frames, which carry the Raft messages of many groups between two processes.
 
-The frame's metadata is little-endian. It starts with the format version, the sender's notice (`ConsensusHost.notice`),
-the number of messages, the source and destination member IDs, and the sender's incarnation. Each message (64 bytes) is
-followed by its entries (24 bytes plus the command header each).
+The frame's metadata is little-endian. It starts with the format version, the sender's notice, the number of messages,
+the source and destination member IDs, and the sender's incarnation. Each message (64 bytes) is followed by its entries
+(24 bytes plus the command header each). `Message` describes the fields of a message, which are copied unchanged.
+
+The *notice* is a 16-bit status of the sending server, such as its free space. Its *incarnation* increases with every
+start, so that the receiver can tell that it has restarted. A log entry consists of a small *header* and a *payload*
+with its bulk data, and its checksum covers both.
 
 The frame's payload is the concatenation of the entries' payloads, which are sent and received without copying. Small
 entries in large frames are the exception: members keep entries in memory for a while, and each would keep the whole
@@ -191,7 +195,9 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                             "(checksum mismatch)",
                             todo="Check the network and the memory of both machines",
                         )
-                    # Only kinds other than COMMAND, which is 0, need the check.
+                    # Only kinds other than COMMAND, which is 0, need the check: they affect Raft itself as soon as they
+                    # are appended, so a member must not store one that it does not understand. Dropping the end of a
+                    # message is safe, because a follower acknowledges only what it has stored.
                     if entry_kind and known:
                         known = _is_known_entry(group, entry_kind, header)
                     if known:

@@ -1,7 +1,11 @@
 """Fill a new partition from a dump. The partition's state is in the last page, so it exists only once complete.
 
-A dump is a copy of a partition's keys and values, which arrives in several pages. Each import has an ID, its `attempt`.
-The first page stores that under the IMPORT key, so that the pages of two imports are never mixed.
+A dump is a copy of a partition's keys and values, without the contents of files. `fs.admin.dump` imports it as a new
+file system: it copies the objects, and then sends the pairs in several commands, the *pages*. `partition.exists`
+becomes true when the STATE key is stored.
+
+Each import has an ID, its `attempt`. The first page stores that under the IMPORT key, so that the pages of two imports
+are never mixed.
 """
 
 from __future__ import annotations
@@ -68,9 +72,11 @@ def import_page(partition: Partition, request: ImportPage) -> int:
 
 
 def _imported_value(key: bytes, value: bytes) -> bytes:
-    """Return a value of the dump without the leases, quota reservations and garbage of the dumped file system.
+    """Return a value of the dump without the parts that apply only to the dumped file system.
 
-    The lease counter is kept, because the dump's inodes still contain lease IDs.
+    The leases on inodes and the quota reservations belong to its mounts, and `captures` are the snapshots that it was
+    still taking. `garbage` counts its objects that await deletion, whose keys are not imported. The lease counter is
+    kept, so that no new lease gets an ID that the dump's inodes still contain.
     """
     if key == keys.STATE:
         return encode(msgspec.structs.replace(decode_state(value), leases={}, reservations=[], captures={}))

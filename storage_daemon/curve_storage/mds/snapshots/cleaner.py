@@ -1,8 +1,15 @@
 """Complete the background work of snapshots and clones. Every step is derived from the records and can be repeated.
 
-A *cut* is the list of a volume's snapshots that its copysets are sent (`volumes.cuts`). A *hidden* snapshot is one that
-users no longer see. A *held* segment was replaced by a rollback, and is kept for snapshots. To *retire* a segment is to
-make its copysets discard the data that no snapshot includes.
+A *cut* is the list of a volume's snapshots that its copysets are sent (`volumes.cuts`). They drop the data of a
+snapshot that is missing from it. A cut is outstanding while `sent_cut_version` differs from `cut_version`. A *hidden*
+snapshot is one that users do not see, and that exists only for the volumes that share its data.
+
+`pending_clone` marks a clone or rollback that has been committed, but not yet carried out in the copysets. A rollback
+gives the volume new segments. The replaced ones are *held*: they are kept for the snapshots that include them. To
+*retire* a segment is to make its copysets discard the data that no snapshot includes.
+
+`tables.changed_layered` is the work list. The tables add a volume that has had snapshots or is a clone whenever its
+records change, and the cleaner removes it when nothing is left to do.
 
 A *purged* volume was deleted permanently (status DELETING). It is *removable* once no snapshot or clone needs its data,
 and is then left to `volumes.gc`.
@@ -64,7 +71,8 @@ class SnapshotCleaner:
         self.blocked: dict[int, str] = {}
 
     async def run_once(self) -> None:
-        # A cut with an outdated list of snapshots would delete the newer ones.
+        # The records may lack the newest snapshots while the metadata is being restored from a backup, and afterwards
+        # if the restore has skipped copysets that did not answer. A cut would then delete those snapshots.
         if self._tables.restore is not None or restore_findings.has_skipped(self._tables):
             return
         # Hidden snapshots can last for years, so a volume is examined only after a change, or while it has work left.
@@ -122,7 +130,8 @@ class SnapshotCleaner:
         entry = tables.entries.get(volume)
         if entry is None or entry.status != DELETING or entry.retired or entry.pending_clone:
             return
-        # A restore of the metadata must not bring the volume back without its data.
+        # The *facts* are a copy of the volume's records in the copysets, from which a restore of the metadata rebuilds
+        # it. They must say that it is purged before its data goes, or a restore would bring it back without that data.
         await self._facts.record(volume, _TIMEOUT_SECONDS)
         await self._retire(volume, tables.segments_of(volume).copy().values())
         async with context.locks.hold(volume):
@@ -146,9 +155,9 @@ class SnapshotCleaner:
             async for batch in batches(new, MAX_CHANGES):
                 await context.state.commit(*(replace(each, retired=True) for each in batch))
             # A copyset receives cuts only while it has a segment of the volume. It must therefore learn of every
-            # deleted snapshot before a segment is freed, or it would keep that snapshot's data. Freeing takes two
-            # changes.
+            # deleted snapshot before a segment is freed, or it would keep that snapshot's data.
             if entry.sent_cut_version == entry.cut_version:
+                # Each segment takes two changes: its held record is deleted, and a record of a freed segment is added.
                 async for batch in batches(list(tables.held[volume].values()), MAX_CHANGES // 2):
                     snapshots = tables.snapshots.get(volume, ())
                     unused = [held for held in batch if held.retired and not any(map(held.belongs_to, snapshots))]

@@ -4,7 +4,12 @@ The ledger keeps an account for each volume, and totals for each pool. An accoun
 records or the measured usage of its volume, or the account of one of its clones, have changed.
 
 A deleted volume stays in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
-clones need it. A *tenant* is the namespace of a volume's PVC, or else its owner.
+clones need it. In the records, `parent == TRASH_ID` holds for both, and a purged one also has the status DELETING. An
+*early purge* frees the trash ahead of time because its space is needed. The chosen volumes count as purged at once, so
+that no other request can claim the same space or recover them.
+
+`entry.sources` are the (volume, snapshot number) pairs whose data a volume reads, as a clone or after a rollback. A
+*hidden* snapshot exists only for such readers. A *tenant* is the namespace of a volume's PVC, or else its owner.
 
 What a volume is *charged* depends on its state:
 
@@ -114,6 +119,7 @@ class SpaceLedger:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
+        # The tables add to this same set whenever a volume's records change.
         self._changed = tables.changed_volumes = set(tables.entries)
         self._accounts: dict[int, Account] = {}
         # By pool and tenant. The tenant "" stands for all.
@@ -174,6 +180,8 @@ class SpaceLedger:
 
     def excess_over_size(self, pool: str) -> dict[int, int]:
         """Return by how many bytes each undeleted volume of a pool, with its snapshots, exceeds its size, by volume ID.
+
+        The MDS chooses from these the volumes that get no more space when an overcommitted pool is nearly full.
 
         A deleted volume is added to the clone that reads the most from it, if both have the same tenant, because that
         clone's writes increase the deleted volume's charge.
@@ -328,6 +336,7 @@ class SpaceLedger:
             charged = entry.size + usage.held
             limit = snapshot_space.limit_of(entry.size, entry.labels)
             if snapshot_need is Need.TRASH:
+                # Only clones in the trash need its snapshots, so purging those frees what the snapshots hold.
                 reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 # Only purged clones refer to its snapshots, so what those hold is about to be freed.
@@ -346,6 +355,7 @@ class SpaceLedger:
             charged = usage.stored
             reclaimable = usage.stored
         else:
+            # The volume is purged and nothing needs its data, so it is charged nothing.
             need = Need.NONE
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(

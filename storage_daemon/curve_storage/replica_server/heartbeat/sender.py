@@ -7,7 +7,14 @@ Orders are level-triggered. One that does not apply, for example because of a di
 is dropped; the MDS repeats it if it is still needed.
 
 The *signature* of a replica is a tuple of its reported values, with which a change is detected cheaply. The *mark* is
-the newest version of the MDS's metadata that this disk has seen (see `disk.metadata_version`).
+the newest version of the MDS's metadata that this disk has seen. It is stored and sent back, so that an MDS can detect
+that it runs on older metadata. Conversely, `kept_ms` reveals a disk that was rolled back (`disk.metadata_version`).
+
+A copyset is a Raft *group*. `Copysets` lists the replicas on the disk:
+
+- `by_group` has those in service.
+- `damaged` has those that are permanently out of service. They are reported as corrupt.
+- `newer` has those whose files a newer release has written. They are left untouched, and serve no requests.
 
 The *epoch* of a copyset is the version of its membership, and an order names the epoch for which the MDS has planned
 it.
@@ -153,7 +160,7 @@ class HeartbeatSender:
         try:
             reply = await self._mds.heartbeat.Report(request, timeout=max(3.0, 3 * self._interval))
         except CurveError as error:
-            # The changes in this request have been taken from the Raft host, which does not return them again.
+            # The Raft host returns each change only once, so only a full report can repeat those of this request.
             self._want_full = True
             if str(error) != self.problem:
                 log.warning("failed to send a heartbeat to the MDS; will retry", error=str(error))
@@ -302,14 +309,15 @@ class HeartbeatSender:
             self._host.change_members(group, voters)
 
     def _remove(self, group: int, epoch: int) -> None:
-        """Execute the MDS's order to delete a replica that was removed from its group at membership epoch `epoch`.
+        """Execute the MDS's order to delete a replica that is no longer a member of its group.
 
-        The order is ignored if the replica knows a newer membership, or is still a voter and the leader.
+        `epoch` is the one that this replica had reported when the MDS decided that. The order is ignored if the replica
+        has learned of a newer membership since, or is still a voter and the leader.
         """
         if group in self._copysets.by_group:
             status = self._host.status(group)
-            # The replica may have been added to the group again since the order. An order with epoch 0 skips this
-            # check.
+            # A newer membership may have added the replica to the group again. The epoch is 0 if the report had none,
+            # like that of a damaged replica, and there is then nothing to compare.
             newer = epoch and epoch < status.membership.epoch
             if newer or (status.role is Role.LEADER and self._host.member_id in status.membership.voters):
                 log.warning(

@@ -5,9 +5,11 @@ The other site's state may be of any age, and an action may be interrupted anywh
 1. A site deletes a point only when both sites have held a later one, so they always have a point in common. The only
    exception is a primary whose applications need the space, or whose volumes have all been deleted.
 2. A demotion ends with a point, so all that applications have written at a standby is in its newest point, its *head*.
-3. A standby gives up its head only if the other site names that very point as one that it has had, or after a forced
-   demotion has preserved it. A site whose disks have returned to an earlier time therefore overwrites nothing. The same
-   holds for an *incomplete point*, which is newer than the head but lacks the snapshots of some or all volumes.
+3. A standby lets its head be overwritten only if the other site lists that very point in `points` or `deleted_points`,
+   which shows that its data continues from there, or after a forced demotion has preserved it. A sender that was
+   restored to an earlier time does not know the point, and therefore overwrites nothing. The same holds for an
+   *incomplete point*, which is newer than the head but lacks snapshots: a volume was lost, or the service stopped
+   between receiving the point and taking them.
 
 A *point* is a recovery point: a snapshot of all volumes of the replication at one instant. The primary takes points and
 uploads the changes between two of them as an *offer*. The standby applies the offer, and acknowledges it by listing the
@@ -48,8 +50,10 @@ class Site:
         is_held: A volume is attached to the replication.
         is_in_use: A node or a client has a volume.
         is_at_head: Its volumes are held, and equal its head.
-        is_demotion_interrupted: A demotion has marked its volumes as a new point, but has not taken the snapshots.
-        has_lost_volume: Its incomplete point was complete once, and some of the snapshots are left.
+        is_demotion_interrupted: A demotion has held its volumes and recorded at the MDS that they equal a new point,
+            but has not taken the snapshots. Repeating `Demote` takes them.
+        has_lost_volume: Its incomplete point was complete once, and some of the snapshots are left. They are newer than
+            the head, to which a promotion reverts, so they must be preserved first.
         is_empty: It has no volumes.
         is_due: The interval has passed.
         is_short_of_space: Its points take space that applications need.
@@ -170,10 +174,12 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if unneeded := _find_unneeded(site, peer):
         return DeletePoints(unneeded)
     send = find_outgoing(own, peer)
-    # The comparison is also false if `send` has a damage report, so a repair counts as not sent.
+    # `send` is what the other site needs now, and `own.offer` what was last uploaded. If the standby has reported a
+    # damaged object in that upload, `send.damage` is set, so the two differ and the object is sent again.
     is_sent = bool(send and own.offer and send == Send(own.offer.point, own.offer.base))
     # An offer is announced only while it is exactly what the other site needs. Otherwise it is withdrawn.
     state = own if is_sent else replace(own, offer=None)
+    # Publishing precedes the transfers, because the other site learns only from it of an offer or an acknowledgement.
     if state != site.published:
         return Publish(state)
     if offer := _find_acceptable(site, peer):

@@ -8,6 +8,14 @@ The status has a *phase* and a message that tells the user what to do. The terms
 - A demotion ends with a *final point*, for which a promotion without force waits.
 - A volume is *held* while it is attached to the replication, so that no node can use it.
 - `term` counts promotions, so the primary with the higher one was promoted last.
+
+The `runner` carries out one replication at this site. `runner.local` has its volumes and snapshots, and `local.record`
+is what it stores in etcd, with a *member* for each volume. `site` is the input of `decide`. Its `state` (here `own`) is
+what this site tells the other, and `peer` is the same from the other site, or None until that has been read.
+
+`own.role` is the present role, and `site.desired_role` the one that a user has asked for. `site.is_forced` is set only
+while a forced change is pending. It ends, for a demotion, when the points that the other site lacks are *preserved*:
+kept in *diverged* snapshots that only a user deletes.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     last = record.last_point
     settings = record.settings
     phase, message = _find_phase(runner, site)
-    # A site is reported as primary only once nodes can attach its volumes.
+    # A site is reported as primary only once nodes can attach its volumes, which is the last step of a promotion.
     is_releasing = site.is_held and site.desired_role == "primary"
     # The primary decides how often points are taken, so a standby reports the interval of the primary.
     interval_source = peer if peer and (own.role, peer.role) == ("standby", "primary") else own
@@ -65,7 +73,8 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     in_newest_point = local.points[own.head].snapshots if own.head else {}
     for member in sorted(record.members, key=lambda each: each.key):
         # A standby omits volumes that are not in its head, such as one whose first copy is incomplete. A volume that
-        # has left the replication at a standby is retained, and is listed separately.
+        # the primary has stopped replicating is *retained* at the standby until it is deleted, and is listed
+        # separately.
         is_listed = not member.has_left and (own.role == "primary" or member.uid in in_newest_point)
         if (volume := local.volumes.get(member.volume_id)) is not None and (is_listed or member.is_retained):
             entries = status.volumes if is_listed else status.retained
@@ -100,6 +109,8 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
     peer = runner.peer
     if site.is_deleting:
         return pb.PHASE_DELETING, ""
+    # `problem` is a shortage of space, or an error that has lasted for some time. A recent `runner.error` does not
+    # change the phase, and appears only if there is no other message.
     if runner.problem:
         return pb.PHASE_FAILING, runner.problem
     if conflict := _find_conflict(runner, site):
@@ -151,7 +162,8 @@ def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
             "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
             "you give up, and demote it with --force"
         )
-    # This standby should follow the other site, but refuses to, because that would overwrite its only copy of a point.
+    # This standby should follow the other site, which is the newer primary or offers a point. It refuses to, because
+    # its own newest point is *unique*: the other site has never had it, and it is not preserved.
     if own.role == "standby" and (is_superseded or decide.find_incoming(own, peer)) and decide.find_unique(site, peer):
         return pb.PHASE_FAILING, (
             "the volumes may have writes that the other site lacks. To keep those in snapshots and follow the other "

@@ -4,8 +4,11 @@ The volume host starts each data process in its own session. The process passes 
 stopping. During a live upgrade it waits in the stage standby after opening, until the host sends `Go`.
 SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as `shutdown` describes.
 
-A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
-Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits (`saved_requests`).
+A process that takes over a FUSE descriptor (`--takeover`) asks the kernel to resend the requests that its predecessor
+left unanswered. Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits
+(`saved_requests`). After a crash nothing is saved, and the successor fails the lost requests by sending an error for
+every recent request ID. A *long-running* request, such as a wait for a lock, may be older than those, so each process
+keeps the IDs of such requests in a file while it serves.
 
 The *facts* of a connection are the parameters that FUSE has negotiated. A process is an *orphan* if the volume host
 that started it has exited before it began to serve.
@@ -256,7 +259,7 @@ class Worker(ABC):
     async def _pause_or_raise(self, error: CurveError) -> None:
         """Sleep before the next attempt to open the volume or file system, or raise `error` if it is permanent.
 
-        A process that takes over an existing FUSE connection never gives up.
+        A process that takes over an existing FUSE connection never gives up, because applications are using that mount.
         """
         if not error.retryable and not self._arguments.takeover:
             raise error
@@ -271,7 +274,8 @@ class Worker(ABC):
             on_negotiated=self._on_negotiated,
             on_end=on_end, on_long_running=self._save_long_running,
         )  # fmt: skip
-        # A new connection also takes the saved requests, so that those of an earlier one are discarded.
+        # The saved requests are removed from the disk even without a takeover. They then belong to an earlier
+        # connection, and the session ignores them.
         session.start(
             takeover=self._arguments.takeover,
             inherited=self._take_saved_requests(),
@@ -396,8 +400,9 @@ class Worker(ABC):
         if self._session is None:
             return
         is_exiting = self._finished.is_set() or self._stage is WorkerStage.STOPPING
+        # The upgrade is cancelled, but a request has failed meanwhile and was left unanswered. Only a successor
+        # receives it again, so this process exits after all, and the volume host replaces it.
         if self._session.withheld:
-            # Only a successor receives the withheld requests again.
             self._exit_for_successor()
         # A process that is exiting must go on withholding, because the requests that it cancels belong to its
         # successor.

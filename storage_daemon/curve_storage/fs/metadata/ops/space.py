@@ -13,13 +13,24 @@ Snapshots reserve no space. A directory that exceeds its quota because of its sn
 last 15% of the store.
 
 The store's *free* bytes are those at its present size, and its *room* adds the bytes by which it can still grow.
-*Hidden* data has been overwritten or truncated, and is freed by compaction. *Pending* data belongs to deleted files and
-removed slices, and is freed by garbage collection. Together they are *reclaimable*. Space that is *recoverable* also
-includes the trash that may be purged early (see `trash_shares`).
+`SpaceUsage` divides the bytes of a partition or quota directory by the reason for which they are kept:
 
-A *slice* is the record of one written range of a file. It is *shared* if a snapshot or clone refers to it too, and
-*inline* if its data is on the metaservers. A *tenant* is usually a namespace, and its *share* is the part of its trash
-that is protected from the demands of others. Times are on the partition's clock, which only commands advance.
+- `live` data can be read by applications, and `trash` can be restored.
+- `hidden` data has been overwritten or truncated, and is freed by compaction.
+- `pending` data belongs to deleted files (`unlinked`) and removed slices, and is freed by garbage collection.
+- `held` data is no longer in any of the directory's files, but snapshots refer to it.
+
+Hidden and pending data are *reclaimable*. Space that is *recoverable* also includes the trash that may be purged early
+(see `trash_shares`).
+
+A *slice* is the record of one written range of a file. One that snapshots or clones refer to as well is charged to a
+single directory. It counts as `shared` there, and as `borrowed` in a clone, in addition to being live, hidden and so
+on. A slice is *inline* if its data is on the metaservers. That of small files stays there (`small`), and that of small
+writes to larger files is there only until compaction moves it to the store (`inline`).
+
+A *tenant* is usually a namespace, and its *share* is the part of its trash that is protected from the demands of
+others. Times are on the partition's clock, which only commands advance. All partitions use the same store, and each
+knows the others' `totals` only from the last `report_partitions`.
 
 This code cannot ask the store. It relies on the worker's periodic reports (`report_store`, `report_partitions`), and on
 mounts that report a refused upload (`request_space`). From these it makes three decisions:
@@ -241,7 +252,8 @@ def _total_usage(partition: Partition) -> SpaceUsage:
 
 def _reclaimable(usage: SpaceUsage) -> int:
     """Return the bytes that compaction and garbage collection will free."""
-    # The hidden bytes may lie in shared slices, which compaction leaves alone.
+    # The hidden bytes may lie in shared slices, which compaction leaves alone. It also leaves a small percentage of
+    # hidden data, for which a rewrite is not worthwhile.
     hidden = usage.hidden - usage.shared - usage.borrowed
     return usage.pending + max(0, hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
 
@@ -277,6 +289,7 @@ def _writable(usage: SpaceUsage, excess_deleted: int, free: int | None, store_ro
     For example, 40 GiB of room give an allowance of 10 GiB. A directory with a quota of 20 GiB, 23 GiB of deleted files
     and 4 GiB of other reclaimable data has a backlog of 3 + 4 GiB, and may write another 3 GiB.
     """
+    # The reclaimable bytes include all deleted files, but only their excess counts here.
     backlog = _worth_waiting_for(usage, free) - usage.unlinked + excess_deleted
     return min(_allowance(usage, store_room) - backlog, _MAX_EXCESS_DELETED - excess_deleted)
 
@@ -311,11 +324,13 @@ def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, sto
     if store_room >= _room_when_nearly_full(_load(partition)) or (quota_dir := partition.get_quota_dir(ino)) is None:
         return False
     inherited = successors.inherited_bytes(partition, quota_dir)
-    # What a directory shares only with clones fits into the sizes of those.
+    # A directory without snapshot metadata has no snapshots. What it shares only with clones fits into the sizes of
+    # those.
     if not (usage.snapshot_metadata or inherited):
         return False
-    # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count, because the
-    # worker collects them before they take much of the free space, and then those that snapshots have are held.
+    # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count: the worker
+    # collects them before they take much of the free space, and their data then moves to `held` if a snapshot refers to
+    # it.
     unfreeable = min(usage.hidden + usage.trash, usage.shared + usage.borrowed)
     occupied = usage.live - usage.borrowed + usage.held + inherited + unfreeable
     return 0 < quota_dir.usage.max_bytes < occupied
@@ -521,7 +536,8 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
         (ino,) = keys.unpack(key, 1)
         usage = decode_space(value)
         excess_deleted = _excess_deleted(partition, ino, usage, store_room)
-        # This compares with the present size of the store, which should not grow for garbage because it never shrinks.
+        # Urgency begins at half of the allowance, or with any reclaimable data after a refused upload. It is based on
+        # the free bytes and not on the room, because the store never shrinks and so should not grow for garbage.
         is_urgent = _reclaimable(usage) > (0 if now < store.full_until else _allowance(usage, free) // 2)
         throttled = _writable(usage, excess_deleted, free, store_room) <= 0
         is_urgent = is_urgent or throttled or excess_deleted > _MAX_EXCESS_DELETED // 2
