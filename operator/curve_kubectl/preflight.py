@@ -105,6 +105,11 @@ def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, director
 
 
 def _pod_spec(base: dict[str, Any], node: str) -> dict[str, Any]:
+    """Return the spec of a node's probe pod.
+
+    The marker volume stays empty. The probe finds it among the host's mounts, where its path reveals the kubelet's
+    directory, and its flags show whether mounts there propagate.
+    """
     container = {
         **base["containers"][0],
         "securityContext": {"privileged": True, "runAsUser": 0},
@@ -200,7 +205,8 @@ def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
     """Return the Helm values that the inspected nodes need: their kubelet directories and the data directory."""
     values: dict[str, Any] = {}
     found = Counter(each.kubelet_directory for each in survey.values() if isinstance(each, NodeFacts))
-    # One node chooses this text, and the chart puts it into the privileged pods of all nodes.
+    # Accept only plain paths. A compromised node could report any text, and the chart puts it into the privileged pods
+    # of all nodes.
     if kubelet := [path for path, _ in found.most_common() if _PLAIN_PATH.fullmatch(path)]:
         values["csi"] = {"kubeletDir": kubelet[0], "otherKubeletDirs": kubelet[1:]}
     if directory != DATA_DIRECTORY:

@@ -1,4 +1,8 @@
-"""Choose the node for a new etcd member, and rate placements of members."""
+"""Choose the node for a new etcd member, and rate placements of members.
+
+`taken` has the node of each present member. `avoided` has the nodes on which a member has recently failed to join. Such
+a node is the last resort for a member that is needed, and never the target of an optional move.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ class MemberPlacement:
 
 
 def member_placement(etcd: EtcdSettings, nodes: Sequence[Node], candidates: Sequence[str]) -> MemberPlacement:
+    """Narrow `candidates`, the nodes on which the cluster's layout wants etcd, by etcd's own scheduling settings."""
     known = {node.name: node for node in nodes}
     desired = [known[name] for name in candidates if etcd.pods.node_selector.items() <= known[name].labels.items()]
     usable = [

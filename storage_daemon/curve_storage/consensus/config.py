@@ -34,7 +34,10 @@ class RaftConfig:
     """Seconds of the leader lease as configured before this process restarted. Such a lease may still be running."""
     drift: float = 0.1
     pause: float = 0.5
-    """If two timer ticks are more than this many seconds apart, the process is assumed to have been suspended."""
+    """If two timer ticks are more than this many seconds apart, the process is assumed to have been suspended.
+
+    A leader then stops trusting its lease, and a follower postpones its election, because messages may be unread.
+    """
     hibernate_after: float = 10.0
     """Seconds without requests after which a group hibernates (suspends its heartbeats); 0 disables hibernation."""
     max_append_bytes: int = MiB
@@ -57,6 +60,8 @@ class RaftConfig:
     """Seconds without a response from a new member after which adding it fails, so that another can be tried."""
 
     def __post_init__(self) -> None:
+        # A lease must survive one lost heartbeat. It must also end before the first follower campaigns, which votes for
+        # itself and needs the votes of the others.
         if not 0 < self.heartbeat * 2 < self.lease <= self.election_timeout or self.quiet_heartbeat * 2 >= self.lease:
             raise ConfigError(
                 "the raft timing needs 2 x heartbeat < lease <= election timeout",

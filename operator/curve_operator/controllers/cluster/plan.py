@@ -37,8 +37,9 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         # objects created for it.
         finalizers = (*observed.finalizers, names.FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must first check for remaining volumes"))
-    # While the deletion is blocked or waits for empty file systems, the cluster must keep working, so planning
-    # continues below. Only a confirmed deletion ends it here.
+    # A deletion has three stages. It is blocked while volumes or file systems hold data. Then the empty file systems
+    # are deleted, and `plan_filesystems` returns True until they are gone. Last, the teardown deletes everything else.
+    # In the first two stages the cluster must keep working, so planning continues below.
     if observed.deleting:
         found = find_deletion_blockers(settings, observed)
         if found:
@@ -47,7 +48,8 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
             deletion.plan_teardown(settings, observed, plan)
             return plan, layout
         elif settings.confirm_deletion:
-            # The teardown may have started, so nothing must be recreated.
+            # The user can confirm a deletion, and the teardown does so itself before it starts. It may therefore have
+            # deleted objects already, which further planning would recreate.
             return plan, layout
     settings = replace(
         settings, problems=(*settings.problems, *layout.problems, *_self_hosting_problems(layout, observed))

@@ -65,7 +65,11 @@ class Follower:
         transfer.
         """
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
-        """The end of a lease from before a restart, if that (`config.former_lease`) was longer than `config.lease`."""
+        """The end of a lease from before a restart, if that (`config.former_lease`) was longer than `config.lease`.
+
+        Until then this member does not campaign either. Its election timeout, which normally outlasts the lease, may
+        be shorter than the former one.
+        """
         self.leader_term = 0
         """The term of the leader that last sent a message."""
         self.leader_stamp = 0
@@ -108,7 +112,9 @@ class Follower:
         # In a vote request, `reject` is the flag that marks a leadership transfer.
         if not message.reject or self.clock.now < self.force_from:
             return False
-        # The target campaigns in the term after that of the leader which asked it to.
+        # The target campaigns in the term after that of the leader which asked it to, and `message.stamp` is that
+        # leader's deadline. If this member last heard from an older leader, it has granted the transferring one no
+        # lease. If it has heard from a newer one, the transfer is obsolete.
         term = message.term - 1
         return self.leader_term < term or (self.leader_term == term and self.leader_stamp <= message.stamp)
 
@@ -136,7 +142,7 @@ class Follower:
             # The entries up to the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.index > log.base]
             known = bool(entries) or previous + len(message.entries or ()) >= log.base
-            # The whole message lies before the base, so only tell the leader how far this log is.
+            # Unless the message reaches the base, it has nothing to continue from. Only say how far this log is.
             if not known:
                 self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.lease_ns)
                 return

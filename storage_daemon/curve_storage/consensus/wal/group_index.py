@@ -1,8 +1,9 @@
 """The in-memory index of one Raft group in the write-ahead log (WAL): hard state, memberships and entry positions.
 
 The WAL is a sequence of segment files in which the records of all groups are interleaved. An entry's *position* is its
-segment and its offset there. It changes if the entry is *relocated* to the end of the WAL (see `relocation`). The
-*base* is the last entry that has been discarded. An *external* entry has its payload outside the WAL.
+segment and its offset there. It changes if the entry is *relocated*: copied to the end of the WAL, so that a few
+entries that are still needed do not keep an old segment in use (see `relocation`). The *base* is the last entry that
+has been discarded. An *external* entry has its payload outside the WAL.
 
 Terms are kept as *runs* of consecutive entries with the same term: the runs (5, 2) and (9, 3) mean that the entries 5
 to 8 have term 2, and all later ones term 3. `configs` has the memberships with the indexes of their entries, oldest
@@ -11,6 +12,7 @@ first. Its first item is never removed by a truncation, so that some membership 
 Old segments are *reclaimed* once the state machine's checkpoints cover their entries. Each segment therefore begins
 with a *state record* for every group (see `state` and `load`). Recovery takes the last index in the oldest state record
 as the base, and replays the later records. It can thus meet a truncation or a relocated copy at or below the base.
+Both can move the base back. That is how relocated copies bring back the needed entries of a reclaimed segment.
 """
 
 from __future__ import annotations
@@ -169,6 +171,7 @@ class GroupLog:
             self.configs.pop()
 
     def restore(self, index: int, term: int, membership: Membership) -> None:
+        """Replace the log with an installed Raft snapshot, which ends at the entry with this index and term."""
         self.reset(index, term)
         self.configs = [LoggedMembership(index, membership)]
         self.pending = None
@@ -245,7 +248,7 @@ class GroupLog:
         """
         last = first + len(copies) - 1
         if last < self.base_index:
-            # The copies are obsolete, because even newer entries have been discarded.
+            # The entries between the copies and the base are gone, and the log cannot have a gap.
             return
         if last > self.last_index or self.term_at(last) != copies[-1].term:
             raise Internal(
@@ -404,6 +407,7 @@ class GroupLog:
             data = memoryview(self._files(segment).read(offset, length))
         except CurveError as error:
             raise Corruption(f"entry {index} of group {self.group} cannot be read: {error.what}") from error
+        # `record.position` is the entry's log index, and not a position in the WAL.
         record = unpack_header(data)
         if (
             record is None

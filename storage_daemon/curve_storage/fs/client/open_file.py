@@ -61,13 +61,15 @@ class OpenFile:
     """The staged writes and the committed content of one file.
 
     Args:
+        budgets: How much inline data the metaserver allows. `take_inline` asks for some of that and uses it up.
         on_changed: Called with the new inode after each change by this mount.
         on_dropped: Called with the cause before the staged writes are dropped.
 
     Attributes:
         users: The number of requests that are using this object.
         staged_since: The monotonic time of the oldest staged write.
-        capabilities_checked_at: The inode's `change` counter when it was last checked for capabilities.
+        capabilities_checked_at: The inode's `change` counter when the file was last checked for Linux file
+            capabilities, which a write must remove.
         page_versions: For each handle, the content version that the kernel's cached pages are known to have.
         flushing: Held during a flush, and during changes that must be ordered with flushes.
         releasing: Held while a handle is released, so that exactly one release is the last, and no new lock overtakes
@@ -99,7 +101,10 @@ class OpenFile:
         self.announced_version = -1
         """The content version that the kernel last learned of, from an open, a GETATTR reply or its own change."""
         self.refreshed_at = float("-inf")
-        """The monotonic time at which the kernel's pages were last checked for a lock under a delegation."""
+        """The monotonic time at which the inode was last fetched because this mount granted a file lock by itself.
+
+        Such a grant has no reply from the metaserver that would show whether the kernel's pages are outdated.
+        """
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._directory = directory
@@ -248,8 +253,9 @@ class OpenFile:
         """Commit staging files in order. If one fails, drop all staged writes of the file and raise the error."""
         try:
             for staging_file in staging_files:
-                # Run each commit as its own coroutine, because the metaserver caches its replies until the coroutine
-                # ends.
+                # The mount lets the metaserver forget a commit's reply only when the coroutine that sent it has ended,
+                # because after a crash the next data process would need it. With one coroutine for each staging file,
+                # that happens as soon as the file is removed, and replies do not pile up during a long flush.
                 await eager.run_eagerly(self._commit_staging_file(staging_file))
             return
         except Exception as error:
@@ -286,6 +292,7 @@ class OpenFile:
 
     async def _commit_staging_file(self, staging_file: StagingFile) -> None:
         """Upload and commit one staging file, or journal its data, and then remove it."""
+        # This raises EIO if the staging file was inherited from an earlier data process and found to be corrupt.
         staging_file.check_recovered()
         batches = list(_batches_of(staging_file))
         journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
@@ -371,8 +378,8 @@ class OpenFile:
     async def _commit(self, command: Write | Append, request_id: int, read: ReadRange | None = None) -> bool:
         """Commit slices and update the disk cache with the data from `read`.
 
-        Returns False if an append does not fit at the current end of the file. Its objects are not deleted then,
-        because a delayed duplicate of the command might still succeed.
+        Returns False if a slice of an append would cross a chunk boundary at the current end of the file (ERANGE). Its
+        objects are not deleted then, because a delayed duplicate of the command might still succeed.
         """
         before = self.content.inode
         refusal: OSError | None = None

@@ -17,6 +17,10 @@ a candidate. No candidate can be committed after step 2, so the second reading s
 A *slice* is the record of one written range of a file, and names its objects. A *session* is the mount or maintenance
 process that uploads objects, and its ID is part of their names. A *view* is a partition's metadata as of one instant.
 
+An object's name also has a number. A session reports the lowest number that it may still commit, and commits nothing
+once it has ended. The partition keeps the record of an ended session. *Garbage* is the slices that no file has any
+more, and whose objects await deletion by the maintenance worker.
+
 Damaged metadata would make needed objects look like orphans. The scan therefore also looks for signs of damage, called
 *problems*, and deletes nothing if it finds any.
 """
@@ -238,6 +242,8 @@ class _Scan:
             note_progress()
             for name, size in page:
                 self._listed.add(f"{store_id} {size} {name}")
+                # The marker identifies the store's file system, and the suffix marks a released mount. Neither is file
+                # data.
                 if name in self._referenced or name == MARKER_NAME or name.endswith(RELEASED_SUFFIX):
                     continue
                 if len(candidates) < room and await self._is_abandoned(name):
@@ -268,7 +274,8 @@ class _Scan:
         if (objects := file_slice.objects) is None:
             return
         for block, name in enumerate(objects.names(ino, file_slice.length)):
-            # The name is needed in all stores, because a drain may have copied the object.
+            # The name is kept in all stores, because a drain may have copied the object. Even the copy of a cancelled
+            # drain thus becomes an orphan only when its slice is gone.
             for candidates in self.candidates.values():
                 candidates.pop(name, None)
             # Garbage may have been deleted already, and the object of a new slice may be newer than the listing.

@@ -112,7 +112,8 @@ class Partition:
         ended_leases: The quota directories in which the request has ended a lease.
         space_changes: What the request adds to the space usage, by quota directory.
         lease: The lease that new inodes belong to, or 0.
-        unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
+        unreturned: The calling mount's own leases whose journals are outstanding. They cause a conflict even if they
+            have expired, because a command that overtook such a journal would get it rejected.
         reserving_session: The session whose quota reservation this request may use, or 0.
         removes_xattrs: Whether the request has removed an extended attribute. An inode that uses no space now may then
             have used some before.
@@ -152,7 +153,7 @@ class Partition:
         """Advance the partition's logical clock, and remove the leases and quota reservations that have expired.
 
         The clock advances by as much as the leader's wall time `wall`, in milliseconds, has since the last command, but
-        by at most MAX_TICK_MS.
+        by at most MAX_TICK_MS, so that neither an outage nor a wrong wall clock makes all leases expire at once.
         """
         self.state.clock += max(0, min(wall - self.state.wall, MAX_TICK_MS))
         self.state.wall = wall
@@ -188,7 +189,8 @@ class Partition:
         """Return an inode, or None if it does not exist. Raises LeaseConflictError if a mount's lease blocks access."""
         inode = self._inodes.get(ino)
         if inode is None and (inode := self.peek(ino)) is not None:
-            # `self.lease` is 0 except while a journal is applied, so this normally tests for any lease ID.
+            # While a journal is applied, `self.lease` is its lease, whose inodes need no check. Otherwise it is 0, so
+            # every inode with a lease ID is checked.
             if inode.lease != self.lease:
                 self._check_lease(inode)
             self._inodes[ino] = inode
@@ -286,6 +288,7 @@ class Partition:
         """
         free = MAX_INT64
         quota_dir = self.get_quota_dir(ino)
+        # Nothing can be promised in a quota directory that is deleted, is in the trash or may not grow.
         if ino and (quota_dir is None or quota_dir.in_trash or self.has_too_much_deleted(quota_dir)):
             return 0
         # The limits of both the file system, which has the number 0, and the quota directory apply.
@@ -371,7 +374,8 @@ class Partition:
         """Return whether so many deleted files await garbage collection in a quota directory that it may not grow."""
         if quota_dir is None or not quota_dir.has_too_much_deleted():
             return False
-        # The trash may be as large as the quota for days, which must not use up the limit.
+        # Deleted files may exceed the quota by a fixed allowance. Those in the trash cannot be collected for days, so
+        # check again without their bytes, up to the size of the quota.
         return quota_dir.has_too_much_deleted(min(self.space(quota_dir.ino).trash, quota_dir.usage.max_bytes))
 
     # ---- Space usage

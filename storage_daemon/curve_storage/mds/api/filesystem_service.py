@@ -1,4 +1,10 @@
-"""The gRPC service for file systems. It translates requests into calls to `FilesystemRegistry`."""
+"""The gRPC service for file systems. It translates requests into calls to `FilesystemRegistry`.
+
+A *term* is one period of this MDS's leadership. `_confirmed_term` and `_run` wait until the chunkservers have confirmed
+that its metadata is not outdated. A file system is *published* to the nodes that may mount it (`record.nodes`), and
+`calling_node` is empty if the caller is not a node. The *data key* encrypts a file system's contents. Its *key record*
+is that key in wrapped form, of which the file system keeps a copy outside etcd.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +25,7 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
         pb.Partition(number=number, pool_id=pool, copyset_id=copyset)
         for number, (pool, copyset) in enumerate(record.partitions)
     ]
+    # The last partitions may be only reserved, and are not used until they have been formatted and activated.
     active = len(partitions) - record.pending_partitions
     return pb.Filesystem(
         id=record.id,
@@ -47,12 +54,13 @@ def build_access(
     data_key = b""
     key_error = "" if with_key else "the data key of the file system was not requested"
     try:
-        # An `unverified` mount has claimed a record that a restore recreated, which any node could do. It gets the key
-        # only if the file system is published to its node.
+        # A restore of the metadata recreates the records of mounts without their nodes, and any node can claim one by
+        # its ID. Such a mount is `unverified`, and gets the key only if the file system is published to its node.
         if mount is not None and mount.unverified and record.data_key is not None:
             check_published(record, mount.node)
         data_key = term.filesystems.data_key_of(record) if with_key else b""
-    # Mounts that have the key still need tokens, and most maintenance does not need the key.
+    # Failing to get the key does not fail the request. A mount that already has the key must still be able to renew its
+    # token, and most maintenance does not need the key.
     except (FailedPrecondition, PermissionDenied, Corruption) as error:
         key_error = str(error)
     return pb.Access(
@@ -146,7 +154,8 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         return build_access(term, term.filesystems.find(request.name), with_key=request.with_key)
 
     async def OpenMount(self, request: pb.MountRequest, context: Context[Any, Any]) -> pb.Access:
-        # A mount that already exists must wait for a restore, instead of concluding that its file system is gone.
+        # `again` marks a mount that already exists. If etcd has lost its data, `_term_for_client` raises a retryable
+        # error, so that the mount waits for a restore instead of concluding that its file system is gone.
         if request.again:
             term = await self._term_for_client(context)
         else:

@@ -4,7 +4,9 @@ As in `view.model`, a *node* here is a chunkserver or metaserver, a *group* is a
 
 Each scheduler returns *steps*, the changes to start, and adds them to the view so that later decisions allow for them.
 A copyset is *idle* if it has a leader and no change in progress. A *stale holder* is a former member that has not
-deleted its replica yet, and cannot join again until it has.
+deleted its replica yet, and cannot join again until it has. A member is *lost* if its replica is missing or corrupt;
+such a replica is rebuilt, and not moved. The *suspect* copysets include all that may need a new member, so only they
+are searched for drains, zone violations and missing replicas.
 
 A disk's *share* is the bytes that it would hold if the pool were full, which is normally its capacity. Its *load* is
 its number of copysets, and its *quota* is the load that corresponds to its share.
@@ -59,7 +61,10 @@ def drain(view: ClusterView) -> list[Step]:
 
 
 def find_stuck_drains(view: ClusterView) -> dict[int, list[CopysetView]]:
-    """Return, for each draining chunkserver, the copysets that no other chunkserver can take."""
+    """Return, for each draining chunkserver, the copysets that no other chunkserver can take.
+
+    The limits on concurrent copies are ignored here and in `find_immovable`, because a busy target only causes a delay.
+    """
     result: dict[int, list[CopysetView]] = {}
     free = view.without_copy_limits()
     for group in view.suspect_groups():
@@ -169,6 +174,7 @@ class _Balancer:
         scale = copysets / sum(weights.values())
         # The number of copysets that each chunkserver should have.
         self._quotas = {node: weight * scale for node, weight in weights.items()}
+        # Goal 3 moves a replica only between disks whose surpluses of copysets differ by more than this.
         self._count_gap = max(_MIN_COUNT_GAP, tolerance * copysets / len(shares))
         # The chunkservers that are giving up a replica already, and how often moves to each target have failed.
         self._leaving = {step.old for step in view.steps.values() if step.kind is StepKind.CHANGE_PEER}
@@ -350,6 +356,7 @@ def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: 
     if group.leader == old:
         successors = [m for m in view.alive(group) if m != old and not view.nodes[m].draining]
         if successors:
+            # Prefer a member that clients can reach, and then one that has been online for long enough to lead.
             successor = min(successors, key=lambda m: (m in group.unreached, not view.nodes[m].warmed_up, m))
             return Step(group.key, StepKind.TRANSFER_LEADER, successor, scheduler=NAME, why=why)
     return Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, why)

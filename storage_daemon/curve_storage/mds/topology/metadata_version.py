@@ -41,7 +41,10 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
 
 STAMP = "stamp"
-"""The name of the etcd counter that holds the version number of the metadata, which is called the stamp."""
+"""The name of the etcd counter that holds the version number of the metadata, which is called the stamp.
+
+The counter's field `reserved` is simply the current stamp.
+"""
 STAMP_INTERVAL = 2.0
 """Seconds between increments of the metadata version while the metadata changes.
 
@@ -58,7 +61,8 @@ FULL_CONFIRMATION_TIMEOUT = 1.0
 """Seconds for which a new MDS leader insists that all chunkservers (up to `MAX_WITNESSES`) confirm its metadata.
 
 After that, half of them suffice, and after the grace period one does. Once all of them count as offline, none is
-needed, so that new disks can join.
+needed, so that new disks can join. This trades certainty for availability. Marks are still checked afterwards, so a
+chunkserver that reports late can stop the MDS until the metadata is settled.
 """
 STAMP_JUMP = 1 << 20
 """How far the metadata version jumps in order to exceed every version that lost metadata may have reached.
@@ -330,6 +334,7 @@ class MetadataVersionGuard:
         tables = self._context.tables
         if tables.cluster is None or mark.cluster != tables.cluster.cluster_id:
             return False
+        # A finished restore sets `restored_ms`, and raises `settled` above the stamps from before it.
         return tables.restore is not None or (bool(tables.cluster.restored_ms) and mark.stamp <= tables.cluster.settled)
 
     async def clusters_of_disks(self) -> set[str]:
@@ -389,12 +394,13 @@ class MetadataVersionGuard:
         """End the leadership term if the outdated metadata in etcd has been replaced, so that the new data is loaded.
 
         Replacing etcd's data quickly does not end the term by itself, because this leader's lease may exist in the new
-        data too. The term is not simply restarted on every check, because enough new terms would make the outdated
-        metadata look like the newest.
+        data too. The term is not simply restarted on every check, because each term raises the stamp. After more than
+        KEPT_TERMS of them, the chunkservers' marks could pass for those of forgotten terms, and would be accepted.
         """
         state = self._context.state
         tables = self._context.tables
         assert tables.cluster is not None
+        # The state is surrendered if a restore has taken over etcd in order to replace its contents.
         if not state.surrendered and not await state.matches_store(
             tables.cluster, CounterRecord(name=STAMP, reserved=tables.counters.get(STAMP, 0))
         ):

@@ -21,11 +21,13 @@ def reports_missing(context: MdsContext, chunkserver: int) -> bool:
 def may_have_unreported_move(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a replica may be moving to this chunkserver without the MDS having been notified.
 
-    That is possible if a copyset in the same pool has no known leader and a member without a full report. The
-    member may never return, so this blocks only automatic retirement, not an administrator's request.
+    That is possible if a copyset in the same pool has no known leader, which would report the move, and has a member
+    without a full report, which may be the only one that knows of it. The member may never return, so this blocks only
+    automatic retirement, not an administrator's request.
     """
     tables = context.tables
     monitor = context.monitor
+    # A place is the kind and name of a pool. Replicas move only within one.
     place = tables.chunkservers[chunkserver].place
     return any(
         key not in monitor.leaders
@@ -52,8 +54,8 @@ def is_move_target(context: MdsContext, chunkserver: int) -> bool:
 def _is_needed_for_election(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote.
 
-    Without a leader, only the replicas' own reports show the new voters. One from before the recorded epoch is
-    outdated.
+    Without a leader, only the reports of the chunkservers that hold a replica show the new voters. Each completed
+    membership change increments a copyset's *epoch*, so a report with a lower epoch than the record's is outdated.
     """
     monitor = context.monitor
     records = context.tables.copysets

@@ -183,7 +183,7 @@ class Index:
     def used_bytes(self) -> Counter[bytes]:
         """Return how many bytes the backup uses in each pack, which is an object that holds many pieces of data.
 
-        A stored copy counts once for each piece that it holds.
+        A blob counts once within a page, but again for each other page that uses it.
         """
         used = Counter[bytes]()
         for page in self.pages:

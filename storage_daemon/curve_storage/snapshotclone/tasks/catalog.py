@@ -6,6 +6,10 @@ creates or deletes a backup, the task's record says what state the backup is in,
 A backup's task has the ID of the backup. A backup is *changing* while its task decides its state: while it is running,
 has failed, or is being deleted or has just been. The *tag* of a name is a short hash that is part of the backup's ID,
 and so is known even if the description is unreadable.
+
+`repository.known` caches what has been read from the store: the descriptions (`headers`), and the *refusals*, which are
+the errors of indexes that are intact but need a missing key or a newer version. The error of a damaged index is not
+cached. Both kinds of backups are *unreadable*. A *verification* is the stored result of checking a backup's data.
 """
 
 from __future__ import annotations
@@ -128,7 +132,8 @@ class Catalog:
             may_have_name = bool(tag and not header.name and format.with_tag([header.id], tag))
             return (may_have_name or name in ("", header.name)) and wanted(header)
 
-        # A task that finishes during the listing must not be missed both there and among the tasks.
+        # A backup that finishes during the listing may be missing from it, and is no longer changing afterwards. It is
+        # found because the tasks that were changing before the listing are consulted too.
         before = self._list_changing()
         repository = self._context.repository
         limit = limit or BACKUPS_PER_PAGE

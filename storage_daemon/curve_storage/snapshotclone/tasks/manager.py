@@ -1,5 +1,9 @@
 """Validate requests and turn them into tasks. A repeated request returns the task of the first one.
 
+A *task* is the record in etcd of a long operation, which `TaskRunner` carries out in named steps. The record remains
+for a while after the task has ended. A *run* is the execution of an unfinished task in this process. To *redirect* a
+task is to interrupt it, change its record and continue from there.
+
 A backup's task has the backup's ID, and so has the task that later deletes it. All other tasks have random IDs. `sn` is
 the number of a snapshot, and is 0 while the task has not taken its own yet.
 
@@ -98,7 +102,12 @@ class Manager:
         return pb.ListKeysReply(keys=uses, unreadable=unreadable)
 
     async def create_backup(self, request: pb.CreateBackupRequest) -> pb.Backup:
-        """Start a backup, and return as soon as its snapshot exists."""
+        """Start a backup, and return as soon as its snapshot exists.
+
+        Unless the request names a snapshot, the task takes a temporary one and deletes it at the end. With
+        `request.reserved`, the CSI driver has tried to take that snapshot in advance, under `reserved_name`, so that
+        the backups of several volumes show the same instant. The task then uses that one if it exists.
+        """
         name = request.name
         if not 0 < len(name.encode()) <= _MAX_NAME_BYTES or not name.isprintable() or {"/", "@"} & set(name):
             raise InvalidArgument(
@@ -167,7 +176,8 @@ class Manager:
                 return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
             if (task := self.runner.get(backup.id)).kind == "delete" and not task.error:
                 return task
-            # The record of the backup's own task, or of a failed deletion, becomes that of this deletion.
+            # The record of the backup's own task, or of a failed deletion, becomes that of this deletion. It restarts
+            # at the first step of every deletion, which removes the temporary snapshot of an interrupted backup.
             return await self.runner.redirect(
                 backup.id, kind="delete", step=DELETE_SNAPSHOT, error=None, done_bytes=0, total_bytes=0
             )
@@ -209,7 +219,8 @@ class Manager:
                 try:
                     await self.context.repository.read_index(backup_id)
                 except (NotFound, Corruption):
-                    # The whole backup is lost. Only a request made after that may accept it, not an earlier `partial`.
+                    # Without its index the whole backup is lost, and all the rest of the volume would become zeros.
+                    # That takes a flag of its own, because an earlier `partial` did not agree to a loss of this size.
                     return await self.runner.redirect(task.id, partial=True, without_index=True)
                 return task if task.partial else await self.runner.redirect(task.id, partial=True)
         return None
@@ -219,6 +230,7 @@ class Manager:
 
         Returns "" if that is done, or else the cause of the delay.
         """
+        # The volume may have lost its task. This starts one, which serves the reader's next request.
         if (run := self.runner.get_run(task_id)) is None:
             await self.resume_restores()
         return await run.fetch(offset, length) if run and run.fetch else "the restore task is starting"
@@ -232,6 +244,8 @@ class Manager:
                     source = BackupHeader(id=volume.restore.backup)
                     target = TargetVolume(path=volume.path)
                     task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
+                    # Prefer the task's old record if there is one. The volume exists, so only its data remains to be
+                    # copied.
                     task = self.context.table.tasks.get(task_id, task)
                     await self.runner.submit(replace(task, step="fill", volume_id=volume.id, error=None))
 
@@ -242,13 +256,20 @@ class Manager:
         )
 
     async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, user: str) -> Task:
-        """Clone a volume, and return once the clone is usable or the task has turned into a full copy."""
+        """Clone a volume, and return once the clone is usable or the task has turned into a full copy.
+
+        The task becomes a copy if the MDS refuses to let the clone share its source's data, for example because the
+        source's disks lack the space. Otherwise it ends as soon as the clone exists. The user may then ask to *flatten*
+        the clone, that is, to make it independent of its source. That reopens the task, so `flatten` also shows that
+        the clone exists.
+        """
         source, _ = await self._describe_source(volume, 0)
         task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
         return await self._wait_until(task.id, lambda task: task.kind == "copy" or task.flatten or task.ended)
 
     async def cancel(self, task_id: str) -> Task:
         error = Cancelled("the task was cancelled", where=task_id)
+        # `stop` does nothing if the task has just moved on to another step, so check again whether that one allows it.
         while (task := self.runner.get(task_id)).is_cancellable:
             await self.runner.stop(task, error)
         if not task.error:
@@ -306,6 +327,9 @@ class Manager:
                 where=target.path,
                 todo=f"Ask for at least {format_size(task.source.size)}",
             )
+        # The volume is built in STAGING_DIRECTORY and then renamed. A restore of the MDS's metadata can undo the rename
+        # after the volume has come into use. The task notices such a restore by a change of `restored_ms`, and then
+        # neither overwrites nor deletes the volume. Quota directories are not in that metadata, and need no such check.
         async with self.context.lock(target.path):
             started = await self._find_earlier(task, self._find_volume_id) or await self._submit(
                 replace(task, restored_ms=await get_restore_time(self.context))
@@ -334,7 +358,8 @@ class Manager:
         path = task.target.path
         earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
         present = await find_id(path)
-        # The path is free if nothing has it (both IDs are 0), or only the volume that the task replaces.
+        # `replaces` is the ID of a volume that the task will move to the trash to take its path, or 0. The path is free
+        # if only that volume has it, or nothing does and `replaces` is 0.
         occupied = present != task.target.replaces
         for other in earlier:
             if other.instant and other.volume_id not in (0, present):

@@ -20,7 +20,7 @@ The *partition's clock* counts milliseconds, and only commands advance it. A *se
 
     State        In `PartitionState.leases`   In `MountSession.journals`   Other mounts
     live         yes                          yes                          wait
-    expired      no                           yes                          proceed, and may void the journal
+    expired      no                           yes                          proceed, and may get the journal rejected
     reinstated   yes, as `reinstated`         yes                          wait
     released     no                           no                           proceed
 """
@@ -110,7 +110,7 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
     if quota_dir is not None and (not quota_dir.is_attached or partition.has_too_much_deleted(quota_dir)):
         return AcquireReply()
     state = partition.state
-    # A snapshot that is being taken needs a moment at which no mount has unsent changes.
+    # A capture is a snapshot that is being taken. It needs a moment at which no mount has unsent changes.
     for capture in state.captures.values():
         if capture.covers(inode.quota_dir) and state.clock < capture.no_leases_until:
             return AcquireReply()
@@ -262,12 +262,15 @@ def replay_journal(
     changes = request.changes[applied - request.first :]
     try:
         has_gap = request.first > applied
+        # The lease was granted before the mount was last out of contact beyond its time limit. An empty batch is still
+        # accepted, because the mount needs it to close the journal.
         is_too_old = request.lease <= session.last_late_lease
         if has_gap or (changes and is_too_old):
             fail(errno.ESTALE)
         size, files = _apply(stored, partition, request.lease, changes)
     except OSError:
-        # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
+        # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it. The journal
+        # stays open in the session until the mount then closes it with an empty last batch.
         _end(partition, request.lease)
         return ReplayReply(errno.ESTALE)
     applied += len(changes)
@@ -331,7 +334,8 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
         files += step.added_files
         # All inodes of a lease are in one quota directory, so any of them tells which one to charge.
         charged = step.charged or charged
-    partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
+    # Take over the entries' changes before charging, or they could overwrite the quota directory's charged record.
+    partition.keys.update(overlay.changes)
     if charged is not None:
         partition.charge_quota(charged, size, files, checked=False)
     partition.apply_space_changes(space_changes)

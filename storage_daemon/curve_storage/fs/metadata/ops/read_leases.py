@@ -129,6 +129,7 @@ def release(partition: Partition, session_id: int, lease_id: int | None = None) 
     for each, lease in list(table.leases.items()):
         if lease.session == session_id and lease_id in (None, each):
             del table.leases[each]
+            # The mount's kernel may still cache answers from this lease, so the metaserver must track that from now on.
             partition.ended_leases.add(lease.quota_dir)
     leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
     # Once no lease blocks a contended range, the waiting commands need only a moment to retry.
@@ -152,8 +153,9 @@ def leased_ranges(partition: Partition, quota_dir: int) -> set[int]:
 def check_changes(stored: KeyReader, partition: Partition, write_leases: Container[int]) -> None:
     """Raise LeaseConflictError if the command that has just run in `partition` changes an inode under a read lease.
 
-    `stored` has the keys from before the command. `write_leases` has the IDs of the write leases that were live and not
-    reinstated then. No reader can have cached their inodes.
+    `stored` has the keys from before the command. `write_leases` has the IDs of the write leases that were live then.
+    No reader can have cached their inodes. It omits *reinstated* leases, which had expired and were put back for a late
+    journal, because a reader may have cached their inodes in between.
     """
     if partition.get(keys.READ_LEASES) is None or not (inos := _changed_inos(stored, partition)):
         return
@@ -192,6 +194,7 @@ def record_contention(stored: KeyReader, partition: Partition, blocked: Partitio
 
 def _changed_inos(stored: KeyReader, partition: Partition) -> set[int]:
     """Return the inodes, except the root, of which a command has changed anything that a mount may have cached."""
+    # The command's buffered changes are in two places: `inodes` has changed inodes, and `keys` has raw keys.
     changed = set(partition.inodes)
     # After the prefix, a key has one byte for its kind and eight for the inode number.
     start = len(partition.prefix)
